@@ -24,6 +24,8 @@ type browser struct {
 	answers  *os.File
 	reader   *bufio.Reader
 	session  string
+	// allowsOutage lets requests fail, which the browser logs.
+	allowsOutage bool
 }
 
 // answer has the fields of all results that the tests use.
@@ -85,7 +87,8 @@ func (b *browser) call(method string, params object) answer {
 		must(b.t, json.Unmarshal(text[:len(text)-1], &message), method)
 		switch message.Method {
 		case "Runtime.exceptionThrown", "Runtime.consoleAPICalled", "Log.entryAdded":
-			if !strings.Contains(string(text), `"level":"verbose"`) {
+			isOutage := b.allowsOutage && strings.Contains(string(text), `"source":"network"`)
+			if !isOutage && !strings.Contains(string(text), `"level":"verbose"`) {
 				b.t.Errorf("in the console: %s", text)
 			}
 		case "":
@@ -113,6 +116,24 @@ func (b *browser) text() string { return fmt.Sprint(b.run("document.body?.innerT
 func (b *browser) waitFor(part string) {
 	b.t.Helper()
 	eventually(b.t, "the page shows "+part, func(context.Context) error { return contains(b.text(), part) })
+}
+
+func (b *browser) lacks(part string) {
+	b.t.Helper()
+	if text := b.text(); strings.Contains(text, part) {
+		b.t.Fatalf("%q is in:\n%s", part, text)
+	}
+}
+
+// waitUntil waits for a condition in JavaScript.
+func (b *browser) waitUntil(condition string) {
+	b.t.Helper()
+	eventually(b.t, condition, func(context.Context) error {
+		if b.run("Boolean(%s)", condition) != true {
+			return fmt.Errorf("the page shows:\n%s", b.text())
+		}
+		return nil
+	})
 }
 
 func contains(text, part string) error {

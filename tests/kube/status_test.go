@@ -137,8 +137,6 @@ func (c *clinic) clickThrough() {
 	if text := b.text(); strings.Contains(text, oddShown) || !strings.Contains(text, "Revisions ▾") {
 		c.t.Fatalf("the link has lost the filter or the order:\n%s", text)
 	}
-	b.click("Pause")
-	b.click("Pause")
 	b.click("Keys")
 	b.waitFor("Changed at revision")
 	b.waitFor(`=<img src=x onerror=alert(1)>\x1b[2J\n/`)
@@ -157,7 +155,7 @@ func (c *clinic) clickThrough() {
 	b.waitFor("No problem found")
 	b.waitFor("Uncompressed")
 	eventually(c.t, "a member tells the p99 of its writes", func(context.Context) error {
-		chart := regexp.MustCompile(`(?s)Write latency, p99.*?now\s+(kube-test-\d: [\d.]+ ms\s*)+`)
+		chart := regexp.MustCompile(`(?s)Write latency, p99.*?UTC\s+(kube-test-\d: [\d.]+ ms\s*)+`)
 		return contains(chart.FindString(b.text()), " ms")
 	})
 	b.look("overview")
@@ -273,4 +271,8 @@ func (c *clinic) logIn() {
 	b.waitFor("private/a")
 	b.click("Events")
 	b.waitFor("The user root is added")
+	b.waitFor("Logged in as root")
+	b.click("Log out")
+	b.waitFor("Hidden.")
+	b.lacks("The user root is added")
 }

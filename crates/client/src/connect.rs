@@ -231,6 +231,8 @@ impl Connector {
         // The connector chooses address and transport. This URL only provides the host name.
         let endpoint = Endpoint::from_shared(format!("http://{}", address.authority()));
         let endpoint =
+            endpoint.and_then(|it| it.user_agent(format!("kelson/{}", env!("CARGO_PKG_VERSION"))));
+        let endpoint =
             endpoint.map_err(|_| format!("{:?} is not HOST:PORT", address.authority()))?;
         // The windows have fixed sizes: to adapt them, the client would send a ping with each burst of
         // data, and etcd ends connections that ping so often.

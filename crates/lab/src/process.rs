@@ -182,6 +182,8 @@ fn flags(lab_dir: &LabDir, entry: &MemberRecord, certs: Option<&Certs>) -> Vec<S
         format!("--listen-peer-urls={}", record.url(addresses.peer)),
         format!("--initial-advertise-peer-urls={}", record.url(addresses.advertised)),
         format!("--listen-metrics-urls=http://{}", addresses.metrics),
+        // That address is on loopback, and a lab is there to be looked into.
+        "--status-public".to_owned(),
         format!("--initial-cluster={}", entry.initial_cluster),
         format!("--initial-cluster-state={}", if entry.joined { "existing" } else { "new" }),
         format!("--initial-cluster-token={}", record.token),

@@ -34,7 +34,7 @@ pub(super) async fn diagnose(matches: &ArgMatches) -> Result<(), Failure> {
     out(&if wants_json(matches) { print::json(&report.findings) } else { findings });
     if report.is_restricted {
         eprintln!(
-            "The archive lacks the flags, metrics and logs, because no member could check the login."
+            "The archive lacks the flags, metrics and logs, because no member is ready or could check the login."
         );
     }
     eprintln!(

@@ -158,6 +158,11 @@ impl Gateway {
         Ok(CallResponse::Stream(one_line(first).chain(replies.rest()).boxed()))
     }
 
+    /// Whether the member serves clients.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.grpc.borrow().is_some()
+    }
+
     /// Waits until the member serves clients.
     pub(crate) async fn service(&self) -> Result<GrpcService, Status> {
         let mut grpc = self.grpc.clone();

@@ -124,7 +124,7 @@ impl HttpService {
             if request.extensions().get::<OverTls>().is_none() && !state.allows_host(&request) {
                 return wrong_host();
             }
-            return state.status.answer(request).await;
+            return state.status.answer(listener_kind, request).await;
         }
         if listener_kind == ListenerKind::Peer && EtcdPaths::serves(request.uri().path()) {
             return match state.etcd_paths.get() {
@@ -176,7 +176,7 @@ impl HttpService {
             "/version" if is_peer || is_client => state.version(request.method()),
             "/members" if is_peer => state.members(request.method()),
             "/health" if !is_peer => health::health(state, request).await,
-            "/metrics" if !is_peer => state.metrics_page(request),
+            "/metrics" if !is_peer => state.metrics_page(listener_kind, request),
             "/debug/vars" if is_client => state.debug_vars(request.method()),
             _ if !is_peer => match health::checks_of(path) {
                 Some(checks) => health::report(state, request, checks).await,
@@ -219,7 +219,7 @@ impl HttpState {
         response
     }
 
-    fn metrics_page<B>(&self, request: &Request<B>) -> HttpResponse {
+    fn metrics_page<B>(&self, listener: ListenerKind, request: &Request<B>) -> HttpResponse {
         let method = request.method();
         if method != Method::GET && method != Method::HEAD {
             return method_not_allowed();
@@ -228,7 +228,7 @@ impl HttpState {
             &self.metrics,
             self.app.get(),
             &self.gates,
-            self.status.is_open_to(request),
+            self.status.is_open_to(listener, request),
         );
         let content_type = "text/plain; version=0.0.4; charset=utf-8";
         if !accepts_gzip(request.headers()) {
@@ -245,6 +245,10 @@ impl HttpState {
     fn debug_vars(&self, method: &Method) -> HttpResponse {
         if method != Method::GET {
             return method_not_allowed();
+        }
+        // The arguments have names and addresses, and etcd answers no client before it is ready.
+        if !self.gateway.is_ready() {
+            return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
         }
         use rustix::process::{Resource, getrlimit};
         let arguments: Vec<String> =

@@ -1,5 +1,7 @@
 //! Lists the names of keys folder by folder, and the leases, a page at a time. Values are never read.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use bytes::Bytes;
 use kelson_api::etcdserverpb::RangeRequest;
 use kelson_api::mvccpb::KeyValue;
@@ -27,22 +29,30 @@ pub(crate) struct Page {
 /// The first key of a range, and the number of all.
 fn first(
     reader: &Reader,
+    reads: &AtomicU64,
     (key, range_end): (Bytes, Bytes),
 ) -> Result<Option<(KeyValue, i64)>, Error> {
     let request =
         RangeRequest { key, range_end, limit: 1, keys_only: true, ..RangeRequest::default() };
+    reads.fetch_add(1, Ordering::Relaxed);
     let mut found = reader.range(&request)?.0;
     Ok(found.kvs.pop().map(|kv| (kv, found.count)))
 }
 
-/// The keys and folders directly below a prefix, beginning at `from`. A folder ends with a slash.
-pub(super) fn keys(reader: &Reader, prefix: &[u8], from: &[u8]) -> Result<Page, Error> {
+/// The keys and folders directly below a prefix, beginning at `from`. A folder ends with a slash. `reads`
+/// counts the ranges that this takes.
+pub(super) fn keys(
+    reader: &Reader,
+    reads: &AtomicU64,
+    prefix: &[u8],
+    from: &[u8],
+) -> Result<Page, Error> {
     let (start, end) = range_of(prefix);
     let mut from = start.max(Bytes::copy_from_slice(from));
     let mut rows = Vec::new();
     let mut folders = Vec::new();
     let mut next = None;
-    while let Some((kv, _)) = first(reader, (from.clone(), end.clone()))? {
+    while let Some((kv, _)) = first(reader, reads, (from.clone(), end.clone()))? {
         // Only an address that somebody has changed begins behind the prefix.
         let Some(name) = kv.key.strip_prefix(prefix) else { break };
         if rows.len() == ROWS {
@@ -59,7 +69,7 @@ pub(super) fn keys(reader: &Reader, prefix: &[u8], from: &[u8]) -> Result<Page, 
             continue;
         };
         let folder = kv.key.slice(..prefix.len() + length);
-        let count = first(reader, range_of(&folder))?.map_or(0, |(_, count)| count);
+        let count = first(reader, reads, range_of(&folder))?.map_or(0, |(_, count)| count);
         rows.push(vec![text(&shown(&folder)), number(count as f64)]);
         from = prefix_end(&folder);
         folders.push(Some(folder));

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use kelson_storage::Usage;
@@ -24,6 +25,8 @@ pub(super) struct History {
     pub(super) samples: Mutex<VecDeque<Sample>>,
     /// The last two copies.
     pub(super) usages: Mutex<VecDeque<(Arc<Usage>, Instant)>>,
+    /// The ranges that the status page has read since the last sample. They are no client's.
+    pub(super) own_reads: AtomicU64,
 }
 
 impl History {
@@ -65,7 +68,8 @@ impl History {
             let sample = Sample {
                 committed: app.node.status().committed_index,
                 writes: store.events - old_store.events,
-                reads: store.ranges - old_store.ranges,
+                reads: (store.ranges - old_store.ranges)
+                    .saturating_sub(self.own_reads.swap(0, Ordering::Relaxed)),
                 sent_bytes: sent - old_sent,
                 sync_ms: if syncs > 0 { Some(mean_ms) } else { is_stuck.then_some(stuck_ms) },
                 processor_stops: stops.saturating_sub(old_stops),

@@ -8,6 +8,8 @@ mod history;
 mod load;
 mod state;
 
+use std::error::Error;
+use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -43,8 +45,26 @@ pub(crate) enum Viewer {
     Root,
     /// Sees the keys that this user may read, and no clients.
     User(AuthInfo),
-    /// Sees no keys and no clients.
+    /// Has a client certificate, whose rights are not known yet. Sees members and events, but no keys and no clients.
+    Certified,
+    /// Sees ids and figures.
     Stranger,
+}
+
+impl Viewer {
+    /// Whether names, addresses and events are hidden, too.
+    pub(crate) fn is_anonymous(&self) -> bool {
+        match self {
+            Self::Root | Self::Certified => false,
+            Self::User(user) => user.user.is_empty(),
+            Self::Stranger => true,
+        }
+    }
+}
+
+/// Whether each connection with TLS to a client or metrics listener has shown a certificate.
+pub(crate) fn needs_certificate(config: &Config) -> bool {
+    config.client_tls.client_cert_auth || !config.client_tls.trusted_ca_file.is_empty()
 }
 
 /// Makes the reports of one member.
@@ -96,6 +116,15 @@ impl Reporter {
 
     pub(crate) fn viewer(&self, user: AuthInfo) -> Viewer {
         if self.app.reader.check_admin(&user).is_ok() { Viewer::Root } else { Viewer::User(user) }
+    }
+
+    /// Who asks a member that is not ready. Its users and tokens may be outdated, so none counts.
+    pub(crate) fn early_viewer(&self, is_over_tls: bool) -> Viewer {
+        match is_over_tls && needs_certificate(&self.config) {
+            _ if self.config.status_public => Viewer::Root,
+            true => Viewer::Certified,
+            false => Viewer::Stranger,
+        }
     }
 
     async fn blocking<T: Send + 'static>(
@@ -176,8 +205,8 @@ impl Reporter {
         }
         // One at a time, however many people look.
         let _guard = self.browsing.lock().await;
-        self.blocking(move |Self { app, .. }| match prefix {
-            Some(prefix) => Ok(browse::keys(&app.reader, &prefix, &from)?),
+        self.blocking(move |Self { app, history, .. }| match prefix {
+            Some(prefix) => Ok(browse::keys(&app.reader, &history.own_reads, &prefix, &from)?),
             None => Ok(browse::leases(&app.reader, &from)),
         })
         .await?
@@ -192,13 +221,8 @@ impl Reporter {
                 state.events.retain(|event| event.code != USERS);
             }
         }
-        let has_login = match viewer {
-            Viewer::Root => true,
-            Viewer::User(user) => !user.user.is_empty(),
-            Viewer::Stranger => false,
-        };
         let mut served_by = shortened(self.config.name.as_bytes());
-        if !has_login && reader.is_auth_enabled() {
+        if viewer.is_anonymous() {
             members.iter_mut().for_each(Member::anonymize);
             served_by = format!("{:x}", self.app.node.status().member_id);
         }
@@ -217,7 +241,7 @@ impl Reporter {
                 Viewer::User(user) => fill(&reader.usage(), earlier, |key, end| {
                     reader.check_range(user, key, end).is_ok()
                 }),
-                Viewer::Stranger => Default::default(),
+                Viewer::Certified | Viewer::Stranger => Default::default(),
             },
             leases: reader.leases().len(),
             alarms: alarms
@@ -227,6 +251,10 @@ impl Reporter {
                 .collect(),
         };
         report.findings = find(&report, &self.causes.lock());
+        if viewer.is_anonymous() {
+            // They have counted for the findings, so that everybody sees the same health.
+            report.members.iter_mut().flat_map(|it| &mut it.state).for_each(|it| it.events.clear());
+        }
         report
     }
 
@@ -262,7 +290,9 @@ impl Reporter {
             return member;
         }
         let asked = unix_ms();
-        match tokio::time::timeout(ANSWER_TIME, self.ask(row.id, for_support)).await {
+        let answer = tokio::time::timeout(ANSWER_TIME, self.ask(row.id, for_support)).await;
+        member.is_unreachable = matches!(&answer, Ok(Err(status)) if is_refused(status));
+        match answer {
             Ok(Ok(state)) => {
                 // A clock that agrees with this one shows a time between question and answer.
                 member.clock_offset_ms = state.unix_ms - state.unix_ms.max(asked).min(unix_ms());
@@ -277,8 +307,7 @@ impl Reporter {
             }
             // The words of the library, such as "http2 error", tell an operator nothing.
             Ok(Err(status))
-                if std::error::Error::source(&status).is_some()
-                    && status.message().ends_with(" error") =>
+                if status.source().is_some() && status.message().ends_with(" error") =>
             {
                 member.error = "the connection fails".to_owned()
             }
@@ -305,4 +334,14 @@ impl Reporter {
         self.causes.lock().add(Causes::read(&reply.json));
         serde_json::from_slice(&reply.json).map_err(|error| Status::internal(error.to_string()))
     }
+}
+
+/// Whether the machine of a member has said that nothing listens at its peer URL.
+fn is_refused(status: &Status) -> bool {
+    let mut causes = std::iter::successors(Some(status as &dyn Error), |&error| error.source());
+    causes.any(|error| {
+        error
+            .downcast_ref::<io::Error>()
+            .is_some_and(|it| it.kind() == io::ErrorKind::ConnectionRefused)
+    })
 }

@@ -9,31 +9,32 @@ use tonic::{Request, Response, Status};
 use tower::ServiceExt;
 
 use super::admission::Admission;
+use crate::net::listen::OverTls;
 use crate::report::Reporter;
 
-pub(crate) struct InsightService(Arc<Reporter>);
-
-pub(crate) fn server(reporter: &Arc<Reporter>) -> InsightServer<InsightService> {
-    InsightServer::new(InsightService(Arc::clone(reporter)))
+pub(crate) struct InsightService {
+    reporter: Arc<Reporter>,
+    is_ready: bool,
 }
 
-/// The service before the member is ready. Its tokens come from the log then and may have expired, so none counts.
+pub(crate) fn server(reporter: &Arc<Reporter>) -> InsightServer<InsightService> {
+    InsightServer::new(InsightService { reporter: Arc::clone(reporter), is_ready: true })
+}
+
+/// The service before the member is ready.
 #[derive(Clone)]
 pub(crate) struct EarlyReport(InsightServer<InsightService>);
 
 impl EarlyReport {
     pub(crate) fn new(reporter: &Arc<Reporter>) -> Self {
-        Self(server(reporter))
+        Self(InsightServer::new(InsightService { reporter: Arc::clone(reporter), is_ready: false }))
     }
 
     pub(crate) fn serves(request: &http::Request<Body>) -> bool {
         request.uri().path() == "/kelson.peer.Insight/Report"
     }
 
-    pub(crate) async fn call(self, mut request: http::Request<Body>) -> http::Response<Body> {
-        for name in ["token", "authorization"] {
-            request.headers_mut().remove(name);
-        }
+    pub(crate) async fn call(self, request: http::Request<Body>) -> http::Response<Body> {
         let Ok(response) = self.0.oneshot(request).await;
         response
     }
@@ -50,7 +51,12 @@ impl Insight for InsightService {
         &self,
         request: Request<ReportRequest>,
     ) -> Result<Response<ReportReply>, Status> {
-        let Self(reporter) = self;
+        let Self { reporter, is_ready } = self;
+        if !is_ready {
+            let viewer = reporter.early_viewer(request.extensions().get::<OverTls>().is_some());
+            let report = reporter.report(viewer, false).await?;
+            return Ok(reply(&reporter.causes_in(&report).beside(&report)));
+        }
         let caller = Admission::new(&reporter.app).admit_unary(
             request.metadata(),
             request.extensions(),

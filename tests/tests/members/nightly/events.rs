@@ -139,7 +139,7 @@ fn only_root_sees_changes_of_users() {
         &["added a user", "granted a role to", "enabled authentication"],
     );
     let refusal = kelson_at(&member.endpoint(), "events -wjson").failure(1);
-    assert!(refusal.contains("the events need a login"), "{refusal}");
+    assert!(refusal.contains("with users, --user root"), "{refusal}");
     let seen = kelson_at(&member.endpoint(), "top -wjson").ok();
     assert!(seen.contains("revision") && !seen.contains("ann"), "{seen}");
 }
@@ -148,8 +148,9 @@ fn only_root_sees_changes_of_users() {
 fn keys_are_browsed_by_folder_and_by_those_who_may_read_them() {
     let mut member = Member::new(&kelson_binary(), &["--bcrypt-cost=4".to_owned()]);
     member.metrics_port = free_port();
+    member.flags.push("--status-on-client-urls".to_owned());
     member.spawn();
-    let port = member.metrics_port;
+    let port = member.client_port;
     let lease = kelson_at(&member.endpoint(), "lease grant 600").ok();
     let lease = lease.split(' ').nth(1).expect("an id");
     kelson_script(
@@ -178,7 +179,7 @@ fn keys_are_browsed_by_folder_and_by_those_who_may_read_them() {
         (column(&page(&next), 0), page(&next)["next"].is_null()),
         ("c97 c98 c99".to_owned(), true)
     );
-    assert_eq!(get(port, "/").expect("an answer").status, 307);
+    assert_eq!(get(member.metrics_port, "/").expect("an answer").status, 307);
 
     kelson_script(&member.endpoint(), "user add root:x; user grant-role root root; auth enable");
     for path in ["keys.json", &below, "leases.json"] {

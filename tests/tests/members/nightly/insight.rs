@@ -100,7 +100,7 @@ fn who_may_not_read_a_key_does_not_see_it() {
     eventually("the requests are listed", || {
         ctl(&server, "top load").ok().contains("Put private/")
     });
-    assert!(pages().iter().all(|page| page.contains("private")));
+    assert!(pages().iter().all(|page| !page.contains("private")));
     assert_eq!(http_get(server.client_port, "/status/").expect("an answer").0, 404);
     script(
         &server,

@@ -1,17 +1,16 @@
-//! The page `/status`. It only reads, and shows a key only to those who could read it as clients: the
-//! metrics listener often has no TLS, and must not be a way around certificates, users, or client URLs
-//! that only this machine can reach.
+//! The page `/status`. It only reads, and shows names only to those who have proven to be clients: by a certificate, by
+//! a login, or by coming to a client URL. Whoever else reaches the metrics listener gets ids and figures, as from etcd.
 
-use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
+use std::time::SystemTime;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::{Method, Request, StatusCode, Uri};
-use kelson_config::{Config, Url};
-use kelson_report::text::shown;
+use kelson_config::Config;
+use kelson_report::text::{shortened, shown, timestamp};
 use serde_json::json;
 use tonic::body::Body;
 
@@ -22,7 +21,7 @@ use crate::auth::authenticator::Credentials;
 use crate::gateway::Gateway;
 use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
 use crate::report::browse::Page;
-use crate::report::{Reporter, Viewer, tables, timeline};
+use crate::report::{Reporter, Viewer, needs_certificate, tables, timeline};
 use crate::services::caller::Caller;
 
 /// Even if a key got into the page as markup, it could neither run nor load anything.
@@ -42,24 +41,21 @@ pub(super) struct StatusPage {
     is_public: bool,
     needs_certificate: bool,
     takes_plain_logins: bool,
-    /// Whether only this machine can reach the client URLs.
-    has_local_clients: bool,
+    /// Whether each client listener with HTTP gives keys, too.
+    serves_gateway: bool,
 }
 
 impl StatusPage {
     pub(super) fn new(config: &Config, gateway: Gateway) -> Self {
-        let tls = &config.client_tls;
-        let mut client_urls =
-            config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
         Self {
             reporter: OnceLock::new(),
             gateway,
             is_on: config.status_page,
             is_on_client_urls: config.status_on_client_urls,
             is_public: config.status_public,
-            needs_certificate: tls.client_cert_auth || !tls.trusted_ca_file.is_empty(),
+            needs_certificate: needs_certificate(config),
             takes_plain_logins: config.status_plain_login,
-            has_local_clients: client_urls.all(is_local_url),
+            serves_gateway: config.enable_grpc_gateway,
         }
     }
 
@@ -80,21 +76,29 @@ impl StatusPage {
 
     /// Whether the sender may name a user, by password or token.
     fn may_log_in<B>(&self, request: &Request<B>) -> bool {
-        let is_tls = request.extensions().get::<OverTls>().is_some();
-        let is_protected = is_local(request) || is_tls && !self.has_local_clients;
+        let is_protected = is_local(request) || request.extensions().get::<OverTls>().is_some();
         !self.lacks_certificate(request) && (is_protected || self.takes_plain_logins)
     }
 
-    /// Whether the sender may see all keys without naming a user.
-    pub(super) fn is_open_to<B>(&self, request: &Request<B>) -> bool {
-        let has_users =
-            self.reporter.get().is_none_or(|reporter| reporter.app.reader.is_auth_enabled());
-        let is_client =
-            !self.lacks_certificate(request) && (is_local(request) || !self.has_local_clients);
-        self.is_public || !has_users && is_client
+    fn has_certificate<B>(&self, request: &Request<B>) -> bool {
+        self.needs_certificate && !self.lacks_certificate(request)
     }
 
-    pub(super) async fn answer(&self, mut request: Request<Body>) -> HttpResponse {
+    /// Whether the sender may see all keys without naming a user. A member that is not ready may have missed that
+    /// users were enabled.
+    pub(super) fn is_open_to<B>(&self, listener: ListenerKind, request: &Request<B>) -> bool {
+        let has_users =
+            self.reporter.get().is_none_or(|reporter| reporter.app.reader.is_auth_enabled());
+        let is_at_gateway = matches!(listener, ListenerKind::Client { .. }) && self.serves_gateway;
+        let is_client = self.has_certificate(request) || is_at_gateway && !self.needs_certificate;
+        self.is_public || self.gateway.is_ready() && !has_users && is_client
+    }
+
+    pub(super) async fn answer(
+        &self,
+        listener: ListenerKind,
+        mut request: Request<Body>,
+    ) -> HttpResponse {
         let mut response = match request.uri().path() {
             "/status/login" if request.method() == Method::POST && self.may_log_in(&request) => {
                 *request.uri_mut() = Uri::from_static("/v3/auth/authenticate");
@@ -107,8 +111,12 @@ impl StatusPage {
             "/status/page.js" => {
                 with_type("text/javascript; charset=utf-8", include_str!("page.js"))
             }
-            "/status/report.json" | "/status/page.json" => self.report(&request.map(drop)).await,
-            "/status/keys.json" | "/status/leases.json" => self.browse(&request.map(drop)).await,
+            "/status/report.json" | "/status/page.json" => {
+                self.report(listener, &request.map(drop)).await
+            }
+            "/status/keys.json" | "/status/leases.json" => {
+                self.browse(listener, &request.map(drop)).await
+            }
             _ => not_found(),
         };
         let headers = response.headers_mut();
@@ -118,41 +126,57 @@ impl StatusPage {
         response
     }
 
-    async fn viewer(&self, reporter: &Reporter, request: &Request<()>) -> Viewer {
-        if self.is_open_to(request) {
-            return Viewer::Root;
+    /// Also returns the name of the user who is logged in, if one is.
+    async fn viewer(
+        &self,
+        reporter: &Reporter,
+        listener: ListenerKind,
+        request: &Request<()>,
+    ) -> (Viewer, String) {
+        if self.is_open_to(listener, request) {
+            return (Viewer::Root, String::new());
+        }
+        if !self.gateway.is_ready() {
+            return (reporter.early_viewer(self.has_certificate(request)), String::new());
         }
         if !self.may_log_in(request) || !reporter.app.reader.is_auth_enabled() {
-            return Viewer::Stranger;
+            return (Viewer::Stranger, String::new());
         }
         let name = request.extensions().get::<ClientCommonName>().map(|name| &*name.0);
         let credentials =
             Credentials::read(|name| request.headers().get(name).map(HeaderValue::as_bytes), name);
         let caller = Caller::new(Arc::new(reporter.app.clone()), credentials, Arc::default());
-        caller.auth_info().await.map_or(Viewer::Stranger, |user| reporter.viewer(user))
+        let Ok(user) = caller.auth_info().await else { return (Viewer::Stranger, String::new()) };
+        let name = shortened(user.user.as_bytes());
+        (reporter.viewer(user), name)
     }
 
-    async fn report(&self, request: &Request<()>) -> HttpResponse {
+    async fn report(&self, listener: ListenerKind, request: &Request<()>) -> HttpResponse {
         let Some(reporter) = self.reporter.get() else {
             return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
         };
-        let report = match reporter.report(self.viewer(reporter, request).await, false).await {
+        let (viewer, user) = self.viewer(reporter, listener, request).await;
+        let is_anonymous = viewer.is_anonymous();
+        let report = match reporter.report(viewer, false).await {
             Ok(report) => report,
             Err(status) => return error(StatusCode::INTERNAL_SERVER_ERROR, status.message()),
         };
         let json = match request.uri().path() {
             "/status/report.json" => serde_json::to_vec(&report),
             _ => {
-                let has_login = self.may_log_in(request) && reporter.app.reader.is_auth_enabled();
+                let is_ready = self.gateway.is_ready();
+                let has_login =
+                    is_ready && self.may_log_in(request) && reporter.app.reader.is_auth_enabled();
+                let reader = json!({"user": user, "hasLogin": has_login, "isAnonymous": is_anonymous, "isReady": is_ready});
                 let events = timeline(&report.members);
-                serde_json::to_vec(&(&report, tables::of_report(&report), !has_login, events))
+                serde_json::to_vec(&(&report, tables::of_report(&report), reader, events))
             }
         };
         with_type("application/json", json.expect("numbers and texts always serialize"))
     }
 
     /// Keys are bytes, so the parameters `prefix` and `from` have them in Base64.
-    async fn browse(&self, request: &Request<()>) -> HttpResponse {
+    async fn browse(&self, listener: ListenerKind, request: &Request<()>) -> HttpResponse {
         let Some(reporter) = self.reporter.get() else {
             return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
         };
@@ -173,10 +197,12 @@ impl StatusPage {
             .map(|at| (shown(&prefix[at[0]..at[1]]), BASE64.encode(&prefix[..at[1]])))
             .collect();
         let encoded = |bytes: Option<Bytes>| bytes.map(|bytes| BASE64.encode(bytes));
-        let json = match reporter.browse(self.viewer(reporter, request).await, keys, from).await {
+        let (viewer, _) = self.viewer(reporter, listener, request).await;
+        let time = timestamp(SystemTime::now());
+        let json = match reporter.browse(viewer, keys, from).await {
             Ok(Page { table, folders, next }) => {
                 let folders: Vec<_> = folders.into_iter().map(encoded).collect();
-                json!({ "path": path, "table": table, "folders": folders, "next": encoded(next) })
+                json!({ "path": path, "time": time, "table": table, "folders": folders, "next": encoded(next) })
             }
             Err(status) => json!({ "path": path, "refusal": status.message() }),
         };
@@ -188,13 +214,6 @@ fn is_local<B>(request: &Request<B>) -> bool {
     request.extensions().get::<Arc<Remote>>().is_some_and(|remote| remote.is_local())
 }
 
-fn is_local_url(url: &Url) -> bool {
-    let address = url.host().trim_matches(['[', ']']).parse::<IpAddr>();
-    url.is_unix()
-        || url.host() == "localhost"
-        || address.is_ok_and(|address| address.to_canonical().is_loopback())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -203,10 +222,8 @@ mod tests {
     fn another_machine_logs_in_only_over_tls_or_with_the_flag() {
         let may_log_in = |address: &str, is_tls: bool, status_plain_login: bool| {
             let gateway = Gateway::new(tokio::sync::watch::channel(None).1, 0);
-            let mut page =
+            let page =
                 StatusPage::new(&Config { status_plain_login, ..Config::default() }, gateway);
-            // The second test address stands for a member whose client URLs are all local.
-            page.has_local_clients = address.starts_with("192.0.2.2");
             let mut request = Request::new(());
             let address = address.parse().expect("an address");
             request.extensions_mut().insert(Arc::new(Remote::new(Some(address), None)));
@@ -217,7 +234,6 @@ mod tests {
         };
         assert!(!may_log_in("192.0.2.1:1", false, false));
         assert!(may_log_in("192.0.2.1:1", true, false));
-        assert!(!may_log_in("192.0.2.2:1", true, false));
         assert!(may_log_in("192.0.2.1:1", false, true));
         assert!(may_log_in("[::ffff:127.0.0.1]:1", false, false));
     }

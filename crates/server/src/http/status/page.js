@@ -2,6 +2,11 @@
 // input. What the reader has chosen stands behind the # of the address, so that a link shows the same.
 
 const REFRESH_MS = 2000;
+// A report waits 2 s for a silent member, perhaps behind another one.
+const REPORT_TIMEOUT_MS = 6000;
+const LIST_TIMEOUT_MS = 30_000;
+// After so long without a sync, its time is no longer the present one.
+const IDLE_SECONDS = 5;
 const FIRST_ROWS = 12;
 // The overview has the events of this time.
 const OVERVIEW_MS = 3_600_000;
@@ -19,10 +24,13 @@ const CHARTS = [
   ["Memory", "memory_bytes", "B"],
 ];
 
+const timeOf = ({ time }) => `${time.slice(11, 19)} UTC`;
 const find = (selector) => document.querySelector(selector);
 const choices = () => Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
 const address = (changes) => "#" + new URLSearchParams({ ...choices(), ...changes });
+// The last answer of the member, which the health always follows, and the one that the rest of the page shows.
 let latest;
+let shown;
 // Why the last refresh has failed.
 let failure;
 let isPaused = false;
@@ -40,6 +48,11 @@ function element(tag, attributes, ...children) {
 
 function card(tone, title, ...children) {
   return element("section", { class: `card ${tone}` }, element("h2", {}, title), ...children);
+}
+
+// Writing the same text again would drop a selection, and make a screen reader repeat it.
+function write(selector, text) {
+  if (find(selector).textContent !== text) find(selector).textContent = text;
 }
 
 // One card for findings with the same fix, so that the fault of three members does not fill the screen.
@@ -85,9 +98,14 @@ function membersTable(members, report) {
       Sync: state?.disk_stall_ms >= 1000,
       Database: state?.quota_bytes > 0 && state.database_bytes >= state.quota_bytes,
     };
+    const idle = state?.history.findIndex(({ sync_ms }) => sync_ms != null);
+    const notes = {
+      Sync: idle >= IDLE_SECONDS ? `, ${idle} s ago` : "",
+      Database: state?.quota_bytes > 0 ? ` (${Math.round((100 * state.database_bytes) / state.quota_bytes)} %)` : "",
+    };
     const cells = members.columns.map((name, column) => {
-      const [text, number] = row[column] ?? [];
-      return [text || "unknown", number, undefined, isFault[name] ? "fault" : ""];
+      const [text, number] = name === "Sync" && idle < 0 ? ["idle", 0] : row[column] ?? [];
+      return [(text || "unknown") + (notes[name] ?? ""), number, undefined, isFault[name] ? "fault" : ""];
     });
     return Object.assign(cells, { kind: isSilent(report.members[at]) ? "silent" : "" });
   });
@@ -119,45 +137,75 @@ function health(report, roles) {
   return ["good", findings.length ? `No problem found, ${counted(findings.length, "remark")}` : "No problem found", detail];
 }
 
-function drawHealth() {
+// The headline for what the member has said last, or for its silence.
+function liveHealth() {
   const [report, tables] = latest ?? [];
-  const roles = tables?.[0].rows.map((row) => row[1][0]);
-  const lastSeen = report ? `This page shows the state of ${report.time.slice(11, 19)} UTC. ` : "";
-  const [tone, headline, detail] = failure
-    ? ["urgent", `Health unknown: ${report?.served_by ?? "the member"} gives no report`, `${lastSeen}Open that of another member. (${failure})`]
-    : health(report, roles);
-  Object.assign(find("#health"), { className: `card ${tone}`, hidden: false });
-  // A screen reader repeats the headline whenever it is written.
-  if (find("#health h2").textContent !== headline) find("#health h2").textContent = headline;
-  find("#health p").textContent = detail;
-  const members = failure ? [] : report.members;
-  find("#health ul").replaceChildren(...members.map(({ name }, at) => element("li", {}, `${name} `, badge(roles[at]))));
-  find("main").classList.toggle("stale", Boolean(failure));
-  document.title = `${tone === "good" ? "" : `⚠ ${headline} · `}Kelson ${report?.served_by ?? ""}`;
+  if (!failure) return health(report, tables[0].rows.map((row) => row[1][0]));
+  const lastSeen = shown ? `This page shows the state of ${timeOf(shown[0])}. ` : "";
+  return ["urgent", `Health unknown: ${report?.served_by ?? "the member"} gives no report`, `${lastSeen}Open that of another member. (${failure})`];
 }
 
-function table({ view, title, columns, rows: allRows }) {
+function drawHealth() {
+  if (!latest && !failure) return;
+  const [report, tables] = latest ?? [];
+  let [tone, headline, detail] = liveHealth();
+  if (isPaused && shown) {
+    const paused = `Paused, state of ${timeOf(shown[0])}`;
+    [tone, headline, detail] = tone === "good" ? ["remark", paused, "Press Pause again to go on."] : [tone, `${paused}. Now: ${headline}`, detail];
+  }
+  Object.assign(find("#health"), { className: `card ${tone}`, hidden: false });
+  write("#health h2", headline);
+  write("#health p", detail);
+  const members = (failure || isPaused ? [] : report.members)
+    .map(({ name }, at) => element("li", {}, `${name} `, badge(tables[0].rows[at][1][0])));
+  if (members.map((each) => each.textContent).join("") !== find("#health ul").textContent) find("#health ul").replaceChildren(...members);
+  const isHeld = !isPaused && shown !== latest;
+  find("#held").hidden = !isHeld;
+  if (isHeld) write("#held", `The tables are held at ${timeOf(shown[0])} while text is selected.`);
+  find("main").classList.toggle("stale", Boolean(failure) || isPaused || isHeld);
+  document.title = `${tone === "good" ? "" : `${tone === "remark" ? "" : "⚠ "}${headline} · `}Kelson ${report?.served_by ?? ""}`;
+}
+
+// Why a table has no rows.
+function emptiness(view) {
+  const [{ is_restricted }, , { isAnonymous }] = shown;
+  if (!is_restricted || BROWSED.includes(view)) return "None.";
+  return isAnonymous || view === "load" ? "Hidden." : "None that you may see. Others are hidden.";
+}
+
+// `controls` stand beside the title, where they keep their place when the rows change. `coverage` says which rows
+// the filter and the order see, if those are not all.
+function table({ view, title, columns, rows: allRows, controls = [], coverage = "" }) {
   const headings = columns.map((name) => HEADINGS[name] ?? name);
   const { filter = "", sort, all } = choices();
-  const rows = allRows.filter((row) => row.some(([text]) => text.includes(filter)));
-  if (rows.length === 0) return card("", title, element("p", { class: "dim" }, filter ? "No row matches." : "None."));
+  const rows = allRows.filter((row) => row.some(([text]) => text.toLowerCase().includes(filter.toLowerCase())));
+  const most = ["events", ...BROWSED].includes(view) ? 100 : FIRST_ROWS;
+  const isWhole = all === title;
+  const more = rows.length <= most ? "" :
+    element("a", { href: address({ all: isWhole ? "" : title }), "data-control": "all" }, isWhole ? "Show fewer" : `Show all ${rows.length}`);
+  const frame = (...content) => element("section", { class: "card", "data-title": title },
+    element("div", { class: "heading" }, element("h2", {}, title), ...controls, more),
+    coverage && element("p", { class: "dim" }, coverage), ...content);
+  if (rows.length === 0) {
+    const reason = allRows.length === 0 ? emptiness(view) : coverage ? "No row of this page matches." : "No row matches.";
+    return frame(element("p", { class: "dim" }, reason));
+  }
   const by = columns.indexOf(sort);
   const compare = ([text, number] = [""], [otherText, other] = [""]) => other - number || text.localeCompare(otherText);
   if (by >= 0) rows.sort((one, other) => compare(one[by], other[by]));
   const kinds = columns.map((_, at) => (rows.some((row) => row[at]?.[1] != null) ? "number" : ""));
   const heading = (name, at) => element("th", { class: kinds[at] },
-    element("a", { href: address({ sort: name }) }, at === by ? `${headings[at]} ▾` : headings[at]));
-  const cell = ([text, , href, mark = ""], at) => {
-    const kind = `${text.length > 24 ? "long" : kinds[at]} ${view === "overview" && text === "unknown" ? "unknown" : mark}`;
+    element("a", { href: address({ sort: name }), "data-control": name }, at === by ? `${headings[at]} ▾` : headings[at]));
+  const cell = ([given, , href, mark = ""], at) => {
+    const isHidden = shown[2].isAnonymous && ["Client URLs", "Peer URLs", "Runs for"].includes(columns[at]);
+    const text = isHidden ? "hidden" : given;
+    const kind = `${text.length > 24 ? "long" : kinds[at]} ${isHidden || (view === "overview" && text === "unknown") ? "unknown" : mark}`;
     const content = href ? element("a", { href }, text) : columns[at] === "Role" ? badge(text) : text;
     return element("td", { class: kind, "data-column": headings[at] }, content);
   };
-  const shown = all === title ? rows : rows.slice(0, ["events", ...BROWSED].includes(view) ? 100 : FIRST_ROWS);
-  return card("", title,
-    element("table", {},
-      element("thead", {}, element("tr", {}, ...columns.map(heading))),
-      element("tbody", {}, ...shown.map((row) => element("tr", { class: row.kind ?? "" }, ...row.map(cell))))),
-    shown.length < rows.length ? element("a", { href: address({ all: title }) }, `Show all ${rows.length}`) : "");
+  return frame(element("table", {},
+    element("thead", {}, element("tr", {}, ...columns.map(heading))),
+    element("tbody", {}, ...(isWhole ? rows : rows.slice(0, most)).map((row) => element("tr", { class: row.kind ?? "" }, ...row.map(cell))))));
 }
 
 function amount(value, unit) {
@@ -204,7 +252,7 @@ function chart([title, field, unit], { members, time }, events) {
     return [`${clock(now - ago * 1000)} UTC`, ...legend((values) => values[ago])];
   };
   return card("", title, axis(amount(top, unit)), drawing("chart", title, seconds, describe, ...marks, ...lines),
-    axis(`${seconds} s ago`, "now"), element("p", { class: "legend" }, ...legend((values) => values.slice(0, RECENT_SAMPLES).find((value) => value !== null))));
+    axis(clock(now - seconds * 1000), timeOf({ time })), element("p", { class: "legend" }, ...legend((values) => values.slice(0, RECENT_SAMPLES).find((value) => value !== null))));
 }
 
 // A stroke for each event: tall for trouble, half as tall for a new leader, short for the rest.
@@ -222,7 +270,7 @@ function eventStrip(events, time) {
   const legend = element("span", { class: "legend" }, ...[["trouble", "trouble"], ["member0", "new leader"], ["dim", "other"]]
     .map(([tone, name]) => element("span", { class: tone }, `| ${name}`)));
   return element("section", { class: "card strip" }, drawing("ticks", "Events", 1000, describe, ...strokes),
-    axis(`Events since ${since} UTC`, legend, "now"));
+    axis(`Events since ${since} UTC`, legend, timeOf({ time })));
 }
 
 function showTip() {
@@ -237,75 +285,124 @@ function showTip() {
   tip.style.top = `${pointer.y + 16 + tip.offsetHeight < innerHeight ? pointer.y + 16 : pointer.y - 8 - tip.offsetHeight}px`;
 }
 
-// A list is read when the reader opens it, and not every few seconds: it costs the member more than a report.
+// A list is read when the reader asks for it, and not every few seconds: it costs the member more than a report.
+async function readList(url) {
+  const asked = (browsed = { ...browsed, url, isLoading: true });
+  const page = await get(url, LIST_TIMEOUT_MS).catch(({ message }) => ({ refusal: `${message.trim()}. Trying again.` }));
+  if (browsed !== asked) return;
+  browsed = { url, ...page };
+  draw();
+}
+
 function list(view) {
-  const { prefix = "", from = "" } = choices();
+  const { prefix = "", from = "", filter, sort } = choices();
   const url = `${view}.json?${new URLSearchParams({ prefix, from })}`;
-  if (browsed.url !== url) {
-    const asked = (browsed = { url, refusal: "Loading …" });
-    get(url).catch(({ message }) => ({ refusal: message })).then((page) => {
-      Object.assign(asked, { refusal: undefined }, page);
-      draw();
-    });
-  }
-  const { path = [], table: listed, folders, next, refusal } = browsed;
+  if (!browsed.url?.startsWith(view)) browsed = {};
+  if (browsed.url !== url) readList(url);
+  const { path = [], table: listed, folders, next, refusal, isLoading } = browsed;
   const folder = (prefix) => address({ prefix, from: "", filter: "" });
   const steps = [["All keys", ""], ...path].flatMap(([name, prefix]) => [" › ", element("a", { href: folder(prefix) }, name)]);
-  const parts = view === "keys" ? [element("p", { class: "card" }, ...steps.slice(1))] : [];
-  if (refusal) return [...parts, element("p", { class: "card dim" }, refusal)];
+  const parts = view === "keys" ? [element("p", { class: "card", "data-title": "Path" }, ...steps.slice(1))] : [];
+  if (!listed) return [...parts, element("p", { class: "card dim" }, refusal ?? "Loading …")];
   const rows = listed.rows.map(([[name], ...rest], at) => [[name, null, folders[at] && folder(folders[at])], ...rest]);
-  const made = table({ ...listed, rows });
-  if (next) made.append(element("a", { href: address({ from: next }) }, "Next page"));
-  return [...parts, made];
+  const again = element("button", { "data-control": "again" }, "Read again");
+  again.addEventListener("click", () => readList(url));
+  const controls = [
+    element("span", { class: "dim" }, isLoading ? "Loading …" : `Read at ${timeOf(browsed)}`),
+    again,
+    next ? element("a", { href: address({ from: next }) }, "Next page") : "",
+    from ? element("a", { href: address({ from: "" }) }, "First page") : "",
+  ];
+  const isPart = (next || from) && (filter || listed.columns.includes(sort));
+  const hint = view === "keys" ? " To find a key in the whole folder, give its beginning as the prefix." : "";
+  const coverage = isPart ? `Filter and order cover only the ${rows.length} rows of this page.${hint}` : "";
+  return [...parts, table({ ...listed, rows, controls, coverage })];
+}
+
+// Replaces the content, and keeps the focus on the same control, or near it if that is gone.
+function replaceMain(parts) {
+  const main = find("main");
+  const keyOf = (each) => `${each.closest("[data-title]")?.dataset.title} ${each.dataset.control ?? each.textContent}`;
+  const focused = main.contains(document.activeElement) && keyOf(document.activeElement);
+  const scrolled = [...main.children].map((part) => part.scrollLeft);
+  main.replaceChildren(...parts);
+  parts.forEach((part, at) => (part.scrollLeft = scrolled[at]));
+  if (!focused) return;
+  const controls = [...main.querySelectorAll("a, button")];
+  const same = controls.find((each) => keyOf(each) === focused);
+  (same ?? main.querySelector("[data-control=again]") ?? controls[0])?.focus({ preventScroll: Boolean(same) });
 }
 
 function draw() {
-  if (latest || failure) drawHealth();
-  if (!latest) return;
-  const [report, [members, ...others], lacksLogin, events] = latest;
+  if (!isPaused || !shown) shown = latest;
+  drawHealth();
+  if (!shown) return;
+  const [report, [members, ...others], { user, hasLogin, isAnonymous, isReady }, events] = shown;
   const tables = [membersTable(members, report), ...others];
-  find("#cluster").textContent = `cluster ${report.cluster_id} · member ${report.served_by}`;
+  write("#cluster", `cluster ${report.cluster_id} · member ${report.served_by}`);
   const view = [...tables.map((each) => each.view), ...BROWSED].find((each) => each === choices().view) ?? "overview";
   for (const link of find("nav").children) link.setAttribute("aria-current", link.hash === `#view=${view}`);
-  find("#filter").value = choices().filter ?? "";
-  find("#certificate").hidden = !(report.is_restricted && lacksLogin);
-  find("#login").hidden = !report.is_restricted || lacksLogin;
+  if (find("#filter").value !== (choices().filter ?? "")) find("#filter").value = choices().filter ?? "";
+  find("#unready").hidden = !report.is_restricted || isReady;
+  find("#certificate").hidden = !report.is_restricted || !isReady || hasLogin;
+  find("#login").hidden = !report.is_restricted || !hasLogin;
+  find("#user").hidden = !user;
+  find("#logout").hidden = !sessionStorage.token;
+  write("#user span", `Logged in as ${user}`);
   find("#prefix").hidden = view !== "keys";
   if (!BROWSED.includes(view)) browsed = {};
   const parts = BROWSED.includes(view) ? list(view) : tables.filter((each) => each.view === view).map(table);
-  if (view === "events") parts.unshift(eventStrip(events, report.time));
+  const strip = (events) => (isAnonymous ? [] : [eventStrip(events, report.time)]);
+  if (view === "events") parts.unshift(...strip(events));
   if (view === "overview") {
     const findings = (areRemarks) => findingCards(report.findings.filter(({ is_remark }) => is_remark === areRemarks));
     parts.splice(0, 1, ...findings(false), parts[0], ...findings(true));
     const lately = events.filter(({ unix_ms }) => Date.parse(report.time) - unix_ms < OVERVIEW_MS);
-    parts.splice(-1, 0, eventStrip(lately, report.time),
-      element("div", { class: "charts" }, ...CHARTS.map((each) => chart(each, report, events))));
+    parts.splice(-1, 0, ...strip(lately), element("div", { class: "charts" }, ...CHARTS.map((each) => chart(each, report, events))));
   }
-  const main = find("main");
-  const focused = [...main.querySelectorAll("a")].indexOf(document.activeElement);
-  const scrolled = [...main.children].map((part) => part.scrollLeft);
-  main.replaceChildren(...parts);
-  main.querySelectorAll("a")[focused]?.focus({ preventScroll: true });
-  parts.forEach((part, at) => (part.scrollLeft = scrolled[at]));
+  replaceMain(parts);
   showTip();
-  find("footer").textContent = `As ${report.served_by} saw it at ${report.time.slice(11, 19)} UTC`;
+  write("footer", `As ${report.served_by} saw it at ${timeOf(browsed.time ? browsed : report)}`);
 }
 
-async function get(url) {
-  const headers = sessionStorage.token ? { token: sessionStorage.token } : {};
-  const response = await fetch(url, { headers, signal: AbortSignal.timeout(10000) });
+async function get(url, timeoutMs) {
+  const { token } = sessionStorage;
+  const response = await fetch(url, { headers: token ? { token } : {}, signal: AbortSignal.timeout(timeoutMs) });
   if (!response.ok) throw new Error(await response.text());
-  return response.json();
+  const answer = await response.json();
+  // What was asked for before a logout must not appear after it.
+  return token === sessionStorage.token ? answer : get(url, timeoutMs);
+}
+
+function isSelecting() {
+  const selection = getSelection();
+  return !selection.isCollapsed && selection.getRangeAt(0).intersectsNode(find("main"));
 }
 
 async function refresh() {
   try {
-    latest = await get("page.json");
+    latest = await get("page.json", REPORT_TIMEOUT_MS);
     failure = undefined;
   } catch (error) {
     failure = error.message.trim() || "no reason given";
   }
+  // New tables would drop the text that the reader has selected.
+  if (shown && (isPaused || isSelecting())) return drawHealth();
+  if (browsed.refusal && !browsed.isLoading && !failure) readList(browsed.url);
   draw();
+}
+
+function pause(isOn) {
+  isPaused = isOn;
+  find("#pause").setAttribute("aria-pressed", isOn);
+}
+
+async function becomeUser(token) {
+  sessionStorage.token = token;
+  [latest, shown, browsed] = [undefined, undefined, {}];
+  pause(false);
+  find("main").replaceChildren();
+  await refresh();
 }
 
 addEventListener("hashchange", draw);
@@ -328,21 +425,25 @@ find("#filter").addEventListener("input", ({ target }) => {
   history.replaceState(null, "", address({ filter: target.value }));
   draw();
 });
-find("#pause").addEventListener("click", ({ target }) => target.setAttribute("aria-pressed", (isPaused = !isPaused)));
+find("#pause").addEventListener("click", () => {
+  pause(!isPaused);
+  draw();
+});
+find("#logout").addEventListener("click", () => becomeUser(""));
 find("#login").addEventListener("submit", async (event) => {
   event.preventDefault();
   const body = JSON.stringify(Object.fromEntries(new FormData(event.target)));
   event.target.reset();
   const answer = await fetch("login", { method: "POST", body }).then((response) => response.json()).catch((error) => error);
-  sessionStorage.token = answer.token ?? "";
   find("output").textContent = answer.message ?? "";
-  browsed = {};
-  await refresh();
+  await becomeUser(answer.token ?? "");
 });
 
 async function keepFresh() {
-  // A new table would drop the text that the reader has selected.
-  if (!latest || !(isPaused || document.hidden || String(getSelection()))) await refresh();
-  setTimeout(keepFresh, REFRESH_MS);
+  try {
+    await refresh();
+  } finally {
+    setTimeout(keepFresh, REFRESH_MS);
+  }
 }
 keepFresh();
