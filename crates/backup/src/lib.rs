@@ -5,7 +5,6 @@
 //!
 //! - `error`: why a backup cannot be written or read.
 //! - `utc`: times, as they stand in names and records.
-//! - `kubernetes`: what a restore has to know of its objects.
 //! - `streams`: readers and writers that hash, or spare the page cache.
 //! - `timeline`: what tells the backups of two clusters apart, or of one before and after a restore.
 //! - `restored`: the trace that each restore leaves.
@@ -39,7 +38,6 @@ mod encryption;
 mod error;
 mod files;
 mod keep;
-pub mod kubernetes;
 mod record;
 mod repository;
 mod restore;

@@ -1,17 +1,16 @@
 //! Chooses the recovery point for every command and flag, and makes its snapshot.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
+use kelson_kubernetes::{ObjectKey, Value};
 use kelson_storage::Position;
 use kelson_storage::etcd::{Database, EtcdFileError};
 
 use super::changes::{Catalog, RecoveryPoint, RecoveryPointError, RecoveryPoints};
 use super::choose::RestoreTarget;
 use super::error::BackupError;
-use super::kubernetes::{ObjectKey, Value};
 use super::repository::{Backup, Repository};
 use super::utc::UtcTime;
 use super::verification::decompress;
@@ -161,17 +160,6 @@ impl<'a> RestorePlan<'a> {
         }
         Ok((path, Some(sha256)))
     }
-
-    /// The keys that were deleted after the point, within a minute of the first one that `is_named` accepts.
-    ///
-    /// # Errors
-    /// The change log cannot be read.
-    pub fn deleted_with(
-        &self,
-        is_named: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<BTreeSet<Vec<u8>>, BackupError> {
-        self.points.deleted_with(&self.point, is_named)
-    }
 }
 
 /// Fails if files without a record may have later changes than the timeline of a point. They may be all that is left of
@@ -215,7 +203,8 @@ fn terminating(snapshot: &Path, key: &[u8]) -> Result<Option<String>, BackupErro
     let read = database.for_each_row::<EtcdFileError>(|row| {
         let kv = KeyValue::decode(row.kv).unwrap_or_default();
         for (_, since) in found.iter_mut().filter(|(key, _)| kv.key == *key) {
-            *since = Value::of(&kv.value).object().and_then(|object| object.deleted_at);
+            *since =
+                Value::of(&kv.value).object().and_then(|it| UtcTime::from_seconds(it.deleted_at?));
         }
         Ok(())
     });

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Command;
 use kelson_commands::{
-    backup, ctl, finalize, hand_back, insight, log, mirror, preflight, recover, tools,
+    backup, ctl, finalize, hand_back, insight, log, mirror, preflight, recover, tools, undo,
 };
 
 use crate::bench;
@@ -17,12 +17,13 @@ pub(crate) const COMMIT: Option<&str> = option_env!("KELSON_GIT_SHA");
 type Runner = fn(&[String]) -> ExitCode;
 
 /// The commands that parse their own command line, and are in no tree with others.
-const SINGLE: [(&str, &str, Runner); 10] = [
+const SINGLE: [(&str, &str, Runner); 11] = [
     ("lab", "Starts a cluster on this machine, to try out.", |words| kelson_lab::run(&words[1..])),
     ("bench", "Measures how fast a cluster is.", |words| bench::run(&words[1..])),
     ("backup", "Lists, verifies and restores the backups of a cluster.", |words| {
         backup::run(&words[1..])
     }),
+    ("undo", undo::ABOUT, undo::run),
     ("recover", "Recovers from quorum loss, or rejoins a member.", |words| {
         recover::run(&words[1..])
     }),

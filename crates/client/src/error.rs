@@ -54,6 +54,8 @@ impl fmt::Display for CallError {
     }
 }
 
+impl std::error::Error for CallError {}
+
 /// Formats a status as etcd's Go client does.
 fn status_text(code: Code, message: &str) -> String {
     let known = Error::ALL.iter().find(|error| error.text() == message);

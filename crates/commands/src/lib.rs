@@ -7,7 +7,11 @@
 //! - `interrupt`: Ctrl-C, and the temporary files that must not outlive it.
 //! - `tools`: the commands for snapshots and for the files of a stopped member.
 //! - `ctl`: the command line client, `etcdctl`.
+//! - `live`: the running cluster that keys are restored to.
+//! - `objects`: brings objects of Kubernetes back into it.
 //! - `backup`: `kelson backup`, for the backups that a cluster makes by itself.
+//! - `sources`: earlier versions of keys, from a repository, a snapshot or a store.
+//! - `undo`: `kelson undo`, for objects of Kubernetes that were deleted or changed.
 //! - `recover`: `kelson recover` and `readdress`, for a cluster that lost its quorum or its addresses.
 //! - `insight`: `kelson top`, `doctor`, `diagnose`, `inspect` and `history`.
 //! - `preflight`: `kelson preflight`, which says whether a running etcd can be migrated.
@@ -25,8 +29,12 @@ pub mod finalize;
 pub mod hand_back;
 pub mod insight;
 mod interrupt;
+mod live;
 pub mod log;
 pub mod mirror;
+mod objects;
 pub mod preflight;
 pub mod recover;
+mod sources;
 pub mod tools;
+pub mod undo;

@@ -2,19 +2,19 @@
 //! as long as they follow each other closely. That of an object of Kubernetes begins with the put that marks it, or
 //! its namespace, as terminating.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::fmt;
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
+use kelson_kubernetes::{ObjectKey, Value};
 
 use super::block::{Block, ChangedRow, TimeIndexEntry};
 use super::file::ChangeFile;
 use crate::backend::Backend;
 use crate::error::BackupError;
-use crate::kubernetes::{ObjectKey, Value};
 use crate::utc::UtcTime;
 
 /// Longest pause within one deletion. By default, Kubernetes gives a pod half of it to end. Unit: seconds.
@@ -184,7 +184,8 @@ impl Deletion {
                     let value = Value::of(&kv.value);
                     if value.is_terminating() {
                         found.get_or_insert_with(|| Self::new(at, key, false)).begin_at(at);
-                        requested = value.object().and_then(|object| object.deleted_at);
+                        requested =
+                            value.object().and_then(|it| UtcTime::from_seconds(it.deleted_at?));
                         was_restored = kv.version == 1;
                     } else if let Some(found) = found {
                         if value != Value::Opaque || kv.version == 1 {
@@ -273,36 +274,6 @@ impl Deletion {
         })?;
         Ok(found)
     }
-}
-
-/// The keys that were deleted after a revision, and about when the first one that `is_named` accepts was.
-pub(super) fn deleted_with(
-    backend: &Backend,
-    files: &[ChangeFile],
-    after: i64,
-    is_named: &dyn Fn(&[u8]) -> bool,
-) -> Result<BTreeSet<Vec<u8>>, BackupError> {
-    let mut recent = std::collections::VecDeque::<(At, Vec<u8>)>::new();
-    let mut named: Option<At> = None;
-    'files: for file in files.iter().filter(|file| file.to.revision > after) {
-        for block in file.blocks(backend)? {
-            let block = block?;
-            for row in block.rows.iter().filter(|row| row.tombstone && row.revision > after) {
-                let Some(Step::Delete(at, key)) = step(&block, row) else { continue };
-                if named.is_some_and(|named| is_before(named.1, at.1, PAUSE_MAX)) {
-                    break 'files;
-                }
-                while named.is_none()
-                    && recent.front().is_some_and(|(first, _)| is_before(first.1, at.1, PAUSE_MAX))
-                {
-                    recent.pop_front();
-                }
-                named = named.or(is_named(&key).then_some(at));
-                recent.push_back((at, key.to_vec()));
-            }
-        }
-    }
-    Ok(recent.into_iter().filter(|_| named.is_some()).map(|(_, key)| key).collect())
 }
 
 impl fmt::Display for Deletion {

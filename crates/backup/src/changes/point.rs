@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use kelson_storage::Position;
 
-use super::block::{Block, StateDigest};
+use super::block::{Block, StateDigest, TimeIndexEntry};
 use super::file::ChangeFile;
 use crate::error::BackupError;
 use crate::record::Record;
@@ -52,6 +52,19 @@ impl<'a> RecoveryPoint<'a> {
     #[must_use]
     pub fn position(&self) -> Position {
         Position { revision: self.revision, entry: self.entry }
+    }
+
+    /// When the cluster had which revision after its backup, by ascending revision. Blocking.
+    ///
+    /// # Errors
+    /// A file is damaged or cannot be read.
+    pub fn time_index(&self, repository: &Repository) -> Result<Vec<TimeIndexEntry>, BackupError> {
+        let mut entries = Vec::new();
+        for file in &self.files {
+            entries.extend(file.time_index(repository.backend())?);
+        }
+        entries.sort_by_key(|entry| (entry.revision, entry.time));
+        Ok(entries)
     }
 
     /// Reads the files, and checks that they lead to the recovery point. `each` gets the name of a file, a block of it

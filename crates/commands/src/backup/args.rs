@@ -21,7 +21,7 @@ It prints the commands for the other members, and the one that starts this membe
 new cluster are so much higher that no client sees one twice.";
 
 const KEYS_EXAMPLES: &str = "\
-An object of Kubernetes comes back with all that was deleted with it, and a namespace with its contents.
+An object of Kubernetes comes back as with `kelson undo`, which also takes its name.
 
 Examples:
   $ kelson backup restore-keys --from /backups --before-delete shop/ --prefix
@@ -169,10 +169,19 @@ fn restore_keys() -> Command {
         .arg(switch("history", "first write the earlier values that the backup has"))
         .arg(switch("overwrite", "also write keys that exist"))
         .arg(switch("dry-run", "print the keys and their kinds, and change nothing"))
+        .arg(controllers_stopped())
         .arg(work_dir());
     let point = ["to-time", "to-revision", "before-delete", "latest", "backup"];
     let point = ArgGroup::new("point").args(point).multiple(true).required(true);
     recovery_point(choice(command)).group(point).args(connection_flags())
+}
+
+/// For objects of Kubernetes.
+pub(crate) fn controllers_stopped() -> Arg {
+    switch(
+        "controllers-stopped",
+        "confirm that kube-controller-manager is stopped, where no Lease can pause it",
+    )
 }
 
 fn write_out() -> Arg {
@@ -285,7 +294,7 @@ fn choice(command: Command) -> Command {
 }
 
 /// Adds the flags that say whose backups are meant.
-fn origin(command: Command) -> Command {
+pub(crate) fn origin(command: Command) -> Command {
     from(command)
         .arg(
             Arg::new("timeline")

@@ -1,27 +1,29 @@
 //! `kelson backup restore-keys`: writes keys of a backup into a running cluster, as a client. Watchers
 //! see ordinary puts with new revisions.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
 use clap::ArgMatches;
+use clap::parser::ValueSource;
 use kelson_api::Message;
 use kelson_api::etcdserverpb::{PutRequest, ResponseHeader};
 use kelson_api::mvccpb::KeyValue;
 use kelson_backup::changes::Catalog;
-use kelson_backup::{Repository, RestorePlan, UtcTime};
+use kelson_backup::{Repository, RestorePlan, Until, UtcTime};
 use kelson_client::CallError;
+use kelson_kubernetes::Value;
+use kelson_report::text::quoted;
 use kelson_storage::RevisionKey;
 use kelson_storage::etcd::Database;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
-use super::live::{Live, Put, failure};
-use super::objects::{self, Request};
 use super::{catalog, point, scratch, target, work_dir};
-use crate::ctl::settings::Settings;
+use crate::live::{Live, Put, failure};
+use crate::objects::{self, Deletions, History, Index, Layout, Request};
 use crate::tools::progress::{Progress, Unit};
 use crate::tools::{out, report_io};
 
@@ -45,29 +47,36 @@ pub(super) fn restore(
     matches: &ArgMatches,
     runtime: &Runtime,
 ) -> Result<String, Failure> {
-    let client = runtime.block_on(async { Settings::read(matches).await?.client(None).await });
-    let mut live = Live::new(client.map_err(|failure| failure.text)?, runtime);
-    let header = live.header()?;
-    let catalog = wait_until_saved(repository, matches, &header)?;
+    let mut live = Live::connect(matches, runtime)?;
+    let other_way = matches
+        .contains_id("before-delete")
+        .then_some("For the last saved values, name the key and take --latest");
+    let catalog = wait_until_saved(repository, matches, other_way, &live.header()?)?;
     let mut plan = point::choose(repository, &catalog, matches)?;
     refuse_other_cluster(&catalog, &plan, matches, &live.header()?)?;
     let name = matches.get_one::<String>("name").or(matches.get_one("before-delete"));
     let request = Request {
-        name: name.map(String::as_bytes).unwrap_or_default(),
+        key: name.map(String::as_bytes).unwrap_or_default(),
         is_prefix: matches.get_flag("prefix"),
+        revision: plan.point.revision,
+        is_point_found: matches!(plan.until(), Until::BeforeDelete { .. }),
+        reverts: matches.get_flag("overwrite"),
         overwrites: matches.get_flag("overwrite"),
+        are_controllers_stopped: matches.get_flag("controllers-stopped"),
+        speaks_of_keys: true,
+        flags: &repeated_flags(matches),
         is_dry: matches.get_flag("dry-run"),
         work_dir: &work_dir(repository, matches),
     };
-    let database = report_io(|| open(&mut plan, request.work_dir))?;
+    let history = report_io(|| open(repository, &mut plan, request.work_dir))?;
     let has_history = matches.get_flag("history");
-    if has_history && request.name.starts_with(b"/registry/") {
+    if has_history && request.key.starts_with(b"/registry/") {
         eprintln!(
             "warning: --history writes plain keys, without the objects that Kubernetes has deleted with them"
         );
     }
-    if has_history || !objects::restore(&mut live, &plan, &database, &request)? {
-        restore_plain(&mut live, &database, &request, has_history)?;
+    if has_history || !restore_objects(&mut live, &history, &request)? {
+        restore_plain(&mut live, &history.database, &request, has_history)?;
     }
     Ok(String::new())
 }
@@ -93,6 +102,62 @@ fn refuse_other_cluster(
     Err(format!(
         "the backup is of cluster {saved}, but {doubt}: check --endpoints, or add --cluster {saved} to copy its keys there"
     ))
+}
+
+/// Returns false, and does nothing, if none of the keys is an object of Kubernetes.
+fn restore_objects(
+    live: &mut Live<'_>,
+    history: &History,
+    request: &Request<'_>,
+) -> Result<bool, Failure> {
+    let mut named = BTreeSet::new();
+    if request.key.starts_with(b"/") {
+        history.for_each(|_, kv| {
+            if request.names(&kv.key) {
+                match Value::of(&kv.value) {
+                    Value::Other => named.remove(&kv.key[..]),
+                    _ => named.insert(kv.key.to_vec()),
+                };
+            }
+            Ok(())
+        })?;
+    }
+    // Other stores are spared the index of all their keys.
+    let Some(first) = named.first() else { return Ok(false) };
+    let index = Index::read(history)?;
+    let Some(layout) = Layout::of_key(&index.prefixes(), first) else { return Ok(false) };
+    objects::restore(live, history, &Deletions::of(&index, &layout), request, &|| Ok(()))?;
+    Ok(true)
+}
+
+/// The flags for the source and the connection that the user has given, each after a space, for a command that is
+/// printed. A password is asked for again.
+pub(crate) fn repeated_flags(matches: &ArgMatches) -> String {
+    const SINGLE: [&str; 9] = [
+        "from",
+        "timeline",
+        "cluster-id",
+        "etcd-prefix",
+        "work-dir",
+        "endpoints",
+        "cacert",
+        "cert",
+        "key",
+    ];
+    let is_repeated = |id: &&str| {
+        (SINGLE.contains(id)
+            || ["backup-", "discovery-", "insecure-", "user"].iter().any(|it| id.starts_with(it)))
+            && matches.value_source(id) == Some(ValueSource::CommandLine)
+    };
+    let mut text = String::new();
+    for id in matches.ids().map(clap::Id::as_str).filter(is_repeated) {
+        for value in matches.get_raw(id).into_iter().flatten().map(|it| it.to_string_lossy()) {
+            let value =
+                if id == "user" { value.split(':').next().unwrap_or_default() } else { &value };
+            text += &format!(" --{}={}", id.trim_end_matches("-id"), quoted(value));
+        }
+    }
+    text
 }
 
 /// Writes keys that are no objects of Kubernetes.
@@ -182,16 +247,17 @@ fn rehearse(
 }
 
 /// The recovery point is often only seconds old. Until a deletion is saved, an earlier one would be taken for it.
-fn wait_until_saved(
+/// Who looks for the last deletion gives `other_way`, the advice for one that is not saved in time.
+pub(crate) fn wait_until_saved(
     repository: &Repository,
     matches: &ArgMatches,
+    other_way: Option<&str>,
     now: &ResponseHeader,
 ) -> Result<Catalog, Failure> {
     let target = target(matches);
     let deadline = Instant::now() + SAVED_WITHIN;
     let revision = matches.get_one("to-revision").map_or(now.revision, |it| now.revision.min(*it));
     let time = matches.get_one::<UtcTime>("to-time");
-    let is_deletion = matches.contains_id("before-delete");
     loop {
         let mut catalog = catalog(repository)?;
         let running = target.histories(&catalog)?.pop().filter(|last| {
@@ -203,7 +269,7 @@ fn wait_until_saved(
         // A full backup may be ahead of the changes, and does not tell what happened before it.
         let last = catalog.files_of(&own.id).map(|file| (file.to.revision, file.time)).max();
         let (saved, since) = last.unwrap_or((own.begin.revision, own.begin.time));
-        if saved >= revision && is_deletion {
+        if saved >= revision && other_way.is_some() {
             // A backup that was made since this command began would look as if changes were missing before it.
             let id = own.id.clone();
             catalog.backups.retain(|backup| backup.history != id || backup.found.revision <= saved);
@@ -213,12 +279,10 @@ fn wait_until_saved(
         }
         if Instant::now() >= deadline {
             // Each other flag names its point, or asks for what is saved.
-            if !is_deletion {
-                return Ok(catalog);
-            }
+            let Some(other_way) = other_way else { return Ok(catalog) };
             return Err(format!(
                 "the cluster has revision {}, but its change log ends at {saved}, so the last deletion may not be \
-                 saved: `kelson doctor` tells why. For the last saved values, name the key and take --latest",
+                 saved: `kelson doctor` tells why. {other_way}",
                 now.revision
             )
             .into());
@@ -228,9 +292,14 @@ fn wait_until_saved(
 }
 
 /// Opens the state of the chosen recovery point. Its file has no name any more, so nothing is left behind.
-fn open(plan: &mut RestorePlan<'_>, work_dir: &Path) -> Result<Database, Failure> {
+pub(crate) fn open(
+    repository: &Repository,
+    plan: &mut RestorePlan<'_>,
+    work_dir: &Path,
+) -> Result<History, Failure> {
     let scratch = scratch(work_dir)?;
-    Ok(Database::open(&point::write(plan, scratch.path())?.0)?)
+    let (path, _) = point::write(plan, scratch.path())?;
+    History::of_plan(repository, plan, &path)
 }
 
 fn wanted_keys(

@@ -2,15 +2,13 @@
 //! directory or bucket, and `restore` leaves a note there.
 //!
 //! `args` defines the flags. `list` shows what a repository has, and `verify` checks it. `point` chooses the recovery
-//! point, and `restore` makes a member of it. `keys` writes some of its keys into the `live` cluster, and `objects`
-//! does that for those of Kubernetes. `now` asks the cluster for a backup.
+//! point, and `restore` makes a member of it. `keys` writes some of its keys into a running cluster. `now` asks
+//! the cluster for a backup.
 
 mod args;
 mod keys;
 mod list;
-mod live;
 mod now;
-mod objects;
 mod point;
 mod restore;
 mod verify;
@@ -28,6 +26,9 @@ use tokio::runtime::Runtime;
 
 use crate::interrupt::Scratch;
 use crate::tools::{out, report_io};
+pub(crate) use args::{controllers_stopped, origin as origin_flags, time as parse_time};
+pub(crate) use keys::{open as open_point, repeated_flags, wait_until_saved};
+pub(crate) use point::age;
 
 /// Exit code for an invalid command line, as for the server's own flags.
 const USAGE: u8 = 2;
@@ -74,7 +75,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
 
 /// The value of a flag about the repository. Without `--from`, the members' variables stand in for all of them: the
 /// name of a bucket means another one without its endpoint.
-fn setting(matches: &ArgMatches, flag: &str) -> Option<String> {
+pub(crate) fn setting(matches: &ArgMatches, flag: &str) -> Option<String> {
     let name = if flag == "from" { "backup-to" } else { flag };
     let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
     let inherited = || std::env::var(variable).ok().filter(|_| !matches.contains_id("from"));
@@ -89,6 +90,14 @@ fn setting(matches: &ArgMatches, flag: &str) -> Option<String> {
 fn repository(matches: &ArgMatches, runtime: &Runtime) -> Result<Repository, String> {
     let from =
         setting(matches, "from").ok_or("name the repository with --from, or set ETCD_BACKUP_TO")?;
+    open_repository(&from, matches, runtime)
+}
+
+pub(crate) fn open_repository(
+    from: &str,
+    matches: &ArgMatches,
+    runtime: &Runtime,
+) -> Result<Repository, String> {
     let text = |flag: &str| setting(matches, flag).unwrap_or_default();
     let cloud = setting(matches, args::CLOUD_CREDENTIALS).map_or(Ok(false), |it| bool::parse(&it));
     let settings = BucketSettings {
@@ -99,15 +108,18 @@ fn repository(matches: &ArgMatches, runtime: &Runtime) -> Result<Repository, Str
             .map_err(|error| format!("--{}: {error}", args::CLOUD_CREDENTIALS))?,
         is_patient: true,
     };
-    let repository = Repository::open(&from, &settings, &text("backup-key-file"), runtime.handle());
+    let repository = Repository::open(from, &settings, &text("backup-key-file"), runtime.handle());
     repository.map_err(|error| error.to_string())
 }
 
 fn target(matches: &ArgMatches) -> RestoreTarget {
-    RestoreTarget { backup: matches.get_one("backup").copied(), ..origin(matches) }
+    RestoreTarget {
+        backup: matches.try_get_one("backup").ok().flatten().copied(),
+        ..origin(matches)
+    }
 }
 
-fn origin(matches: &ArgMatches) -> RestoreTarget {
+pub(crate) fn origin(matches: &ArgMatches) -> RestoreTarget {
     let text = |flag| matches.get_one(flag).cloned();
     RestoreTarget {
         cluster: text("cluster-id"),
@@ -117,7 +129,7 @@ fn origin(matches: &ArgMatches) -> RestoreTarget {
 }
 
 /// What the repository has, for the keys at hand.
-fn catalog(repository: &Repository) -> Result<Catalog, String> {
+pub(crate) fn catalog(repository: &Repository) -> Result<Catalog, String> {
     Ok(Catalog::read(repository)
         .map_err(|error| error.to_string())?
         .with_keys(repository.backend()))

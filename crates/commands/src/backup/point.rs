@@ -62,7 +62,7 @@ pub(super) fn write(
     written.map_err(|error| error.to_string())
 }
 
-pub(super) fn age(time: UtcTime, now: UtcTime) -> String {
+pub(crate) fn age(time: UtcTime, now: UtcTime) -> String {
     let seconds = time.distance(now).as_secs();
     let units = [("days", 86_400), ("h", 3600), ("min", 60)];
     let (unit, length) =

@@ -27,7 +27,7 @@ mod queue;
 mod role;
 pub mod settings;
 pub mod signals;
-mod snapshot;
+pub(crate) mod snapshot;
 mod txn;
 mod user;
 mod watch;

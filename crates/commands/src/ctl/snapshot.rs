@@ -85,7 +85,7 @@ pub(super) async fn snapshot(invocation: Invocation<'_>) -> Result<(), Failure> 
 }
 
 /// Returns the version of the server.
-async fn save(client: &Client, part: &Path, path: &Path) -> Result<String, String> {
+pub(crate) async fn save(client: &Client, part: &Path, path: &Path) -> Result<String, String> {
     let shown = part.display();
     let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(part);
     let file = opened.map_err(|error| {

@@ -3,6 +3,7 @@
 use clap::{Arg, Command, value_parser};
 
 use crate::ctl::args::{connection_flags, switch, text};
+use crate::{backup, sources};
 
 /// The commands with their flags.
 pub fn tree() -> Command {
@@ -21,7 +22,7 @@ pub fn tree() -> Command {
     )
     .arg(
         Arg::new("view")
-            .value_parser(["overview", "fill", "load", "events"])
+            .value_parser(["overview", "fill", "load", "events", "writes"])
             .help("only this part"),
     )
     .arg(switch("once", "print once, also on a terminal"))
@@ -48,17 +49,38 @@ pub fn tree() -> Command {
     .arg(text("data-dir", "DIR", "read the files of this member, and ask no cluster"));
     let inspect = command(
         "inspect",
-        "Shows what fills a snapshot or a data directory, of etcd or Kelson.",
+        "Shows what fills a snapshot, a backup or a data directory, of etcd or Kelson.",
         "backup.db",
     )
-    .arg(Arg::new("path").value_name("PATH").required(true))
     .arg(rows);
+    let inspect = backup::origin_flags(inspect).mut_arg("from", |from| {
+        from.long(None)
+            .index(1)
+            .value_name("PATH")
+            .required(true)
+            .help("a file, a data directory or a repository")
+    });
     let history = command(
         "history",
-        "Shows the revisions of a key that are not compacted, and their differences.",
-        "/registry/configmaps/shop/web",
+        "Shows the versions of a key or of an object of Kubernetes, and their differences.",
+        "-n shop deployment/web",
     )
-    .arg(Arg::new("name").value_name("KEY").required(true));
+    .arg(
+        Arg::new("name")
+            .value_name("KEY")
+            .num_args(1..=2)
+            .required(true)
+            .help("a key, or TYPE/NAME as for kubectl"),
+    )
+    .arg(
+        text("print-revision", "N", "print only the value of this revision, as it is stored")
+            .value_parser(value_parser!(i64))
+            .conflicts_with("write-out"),
+    );
+    let history = sources::flags(
+        history,
+        "a snapshot file or a repository [default: the store's own history]",
+    );
     let clients = [top, doctor, events, diagnose, history].map(|command| {
         command.args(connection_flags()).mut_arg("write-out", |flag| format(flag).hide(false))
     });

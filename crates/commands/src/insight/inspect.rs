@@ -1,4 +1,4 @@
-//! `kelson inspect`: what fills a snapshot or a data directory.
+//! `kelson inspect`: what fills a snapshot, a backup or a data directory.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -7,16 +7,19 @@ use std::path::Path;
 use clap::ArgMatches;
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
+use kelson_backup::{BackupName, RestorePlan, RestoreTarget, Until};
 use kelson_report::{fill, tables};
 use kelson_storage::Usage;
 use kelson_storage::etcd::Database;
+use tokio::runtime::Runtime;
 
 use super::{print, text, wants_json};
 use crate::ctl::Failure;
 use crate::tools::{human, open_complete, out, refuse_root_for_others, report_io};
+use crate::{backup, sources};
 
-pub(super) fn inspect(matches: &ArgMatches) -> Result<(), Failure> {
-    let usage = report_io(|| read(Path::new(text(matches, "path")))).map_err(Failure::error)?;
+pub(super) fn inspect(matches: &ArgMatches, runtime: &Runtime) -> Result<(), Failure> {
+    let usage = report_io(|| read(matches, runtime)).map_err(Failure::error)?;
     let fill = fill(&usage, None, |_, _| true);
     if wants_json(matches) {
         out(&print::json(&fill));
@@ -34,16 +37,28 @@ pub(super) fn inspect(matches: &ArgMatches) -> Result<(), Failure> {
     Ok(())
 }
 
-fn read(path: &Path) -> Result<Usage, Box<dyn Error>> {
-    if path.extension().is_some_and(|ending| ending == "zst" || ending == "gz" || ending == "age") {
-        return Err(format!(
-            "{} is compressed or encrypted: run `zstd -d`, `gzip -d` or `age -d` first",
-            path.display()
-        )
-        .into());
+fn read(matches: &ArgMatches, runtime: &Runtime) -> Result<Usage, Box<dyn Error>> {
+    let given = text(matches, "from");
+    let path = Path::new(given);
+    let is_bucket = given.starts_with("s3://");
+    // Only its repository can read a backup in a bucket, or an encrypted one.
+    let name = BackupName::of_path(given)
+        .filter(|_| is_bucket || given.ends_with(".age") || !path.exists());
+    if name.is_some() || is_bucket || path.is_dir() && !path.join("member").try_exists()? {
+        let place =
+            if name.is_some() { given.rsplit_once('/').map_or(".", |it| it.0) } else { given };
+        let repository = backup::open_repository(place, matches, runtime)?;
+        let catalog = backup::catalog(&repository)?;
+        if catalog.backups.is_empty() {
+            return Err(format!("{place} is no data directory, and has no backups").into());
+        }
+        let target = RestoreTarget { backup: name, ..backup::origin(matches) };
+        let until = if name.is_some() { Until::Backup } else { Until::Latest };
+        let mut plan = RestorePlan::choose(&repository, &catalog, &target, until)?;
+        return count(&backup::open_point(&repository, &mut plan, &std::env::temp_dir())?.database);
     }
     if !path.is_dir() {
-        return count(&Database::open(path)?);
+        return count(&sources::open_file(path, &std::env::temp_dir())?);
     }
     if !path.join("member/identity").try_exists()? || kelson_storage::etcd::is_etcd_dir(path) {
         return count(&Database::open(&path.join("member/snap/db"))?);

@@ -9,7 +9,10 @@ mod history;
 mod inspect;
 mod opinions;
 mod print;
+mod replay;
 mod top;
+mod versions;
+mod writers;
 
 use std::process::ExitCode;
 
@@ -37,8 +40,8 @@ pub fn run(arguments: &[String]) -> ExitCode {
         Some(("doctor", matches)) => runtime.block_on(doctor::doctor(matches)),
         Some(("diagnose", matches)) => runtime.block_on(diagnose::diagnose(matches)),
         Some(("events", matches)) => runtime.block_on(events::events(matches)),
-        Some(("history", matches)) => runtime.block_on(history::history(matches)),
-        Some((_, matches)) => inspect::inspect(matches),
+        Some(("history", matches)) => history::history(matches, &runtime).map_err(Failure::error),
+        Some((_, matches)) => inspect::inspect(matches, &runtime),
         None => Err(Failure::error("a command is missing")),
     });
     done.inspect_err(Failure::report).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)

@@ -1,7 +1,7 @@
 //! Drills in which data come back from a scheduled backup.
 
 use std::fs;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
@@ -85,12 +85,17 @@ pub(super) async fn deleted_namespace(stage: &mut Stage) -> Result<(), String> {
     let later = object("/registry/namespaces/blog", "Namespace", None);
     write(std::slice::from_ref(&later)).await?;
     objects.push(later);
+    let mut lease = object("/registry/leases/kube-system/kube-controller-manager", "Lease", None);
+    let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+    lease.1["spec"] = json!({"holderIdentity": "cp1", "leaseDurationSeconds": 1, "renewTime": now});
+    write(&[lease]).await?;
 
-    let restore = format!("backup restore-keys --from backups --before-delete {NAMESPACE}");
-    stage.tell("See what it had before the deletion began.");
-    stage.kelson(&format!("{restore} --dry-run")).await?;
-    stage.tell("Bring it back. What has changed elsewhere since then stays.");
-    stage.kelson(&restore).await?;
+    stage.tell("Ask what was deleted. Without --from, the store's own history of the last minutes answers.");
+    stage.kelson("undo --from backups").await?;
+    stage.tell("See what the namespace had before its deletion began.");
+    stage.kelson("undo namespace/shop --from backups --dry-run").await?;
+    stage.tell("Bring it back, while the controllers are paused. What has changed elsewhere since then stays.");
+    stage.kelson("undo namespace/shop --from backups").await?;
     let all = RangeRequest { keys_only: false, ..all_keys("/registry/") };
     let found = load::answer(|| clients[1].call(all.clone())).await?;
     let is_missing = |(key, object): &&(String, Value)| {

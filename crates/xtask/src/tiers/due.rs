@@ -11,7 +11,7 @@ const CONSENSUS: &[&str] = &["promises", "simulation", "soak", "failpoints"];
 
 /// What else a change makes due. Each row that is a prefix of a changed path counts. A path without
 /// a row, such as `Cargo.lock`, makes every step due.
-pub(super) const TABLE: [(&str, &[&str]); 25] = [
+pub(super) const TABLE: [(&str, &[&str]); 30] = [
     ("crates/raft/", CONSENSUS),
     ("crates/raft/src/etcd/", &["kube-migration"]),
     ("crates/raft/src/offline/", &["operator"]),
@@ -28,6 +28,7 @@ pub(super) const TABLE: [(&str, &[&str]); 25] = [
     ("crates/server/src/report/", &["doctor", "status-page"]),
     ("crates/report/", &["doctor", "status-page"]),
     ("crates/backup/", &["kube-undelete"]),
+    ("crates/kubernetes/", &["kube-undelete"]),
     ("crates/http2/", &["clients", "fuzzers"]),
     ("crates/net/", &["clients", "faults"]),
     ("crates/config/", &[]),
@@ -36,6 +37,10 @@ pub(super) const TABLE: [(&str, &[&str]); 25] = [
     ("crates/cli/", &[]),
     ("crates/commands/", &[]),
     ("crates/commands/src/backup/", &["kube-undelete"]),
+    ("crates/commands/src/live.rs", &["kube-undelete"]),
+    ("crates/commands/src/objects/", &["kube-undelete"]),
+    ("crates/commands/src/sources/", &["kube-undelete"]),
+    ("crates/commands/src/undo/", &["kube-undelete"]),
     ("crates/commands/src/ctl/", &["clients"]),
 ];
 

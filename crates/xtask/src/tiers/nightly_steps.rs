@@ -38,6 +38,7 @@ pub(super) const STEPS: [NightlyStep; 24] = [
     ("kube-failover", 2, |budget| apiserver(budget, "TestFailover")),
     ("kube-undelete", 6, |budget| {
         let server = budget.build(shipped)?;
+        budget.build(peers::ensure_with_packages)?;
         budget.build(|| kube::with_controllers(&server, "^$"))?;
         kube::with_controllers(&server, "TestUndelete")
     }),

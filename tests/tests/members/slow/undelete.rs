@@ -1,9 +1,13 @@
-//! What `restore-keys` does with objects of Kubernetes. The test writes them as kube-apiserver and its controllers do;
-//! `TestUndelete` in tests/kube has the real ones.
+//! What `kelson undo` and `restore-keys` do with objects of Kubernetes. The tests write them as kube-apiserver and its
+//! controllers do; `TestUndelete` in tests/kube has the real ones.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant, SystemTime};
 
 use kelson_testkit::member::Member;
 use kelson_tests::binaries::kelson_binary;
-use kelson_tests::tools::{Said, kelson, temp_dir};
+use kelson_tests::tools::{Said, kelson, run, temp_dir};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -11,10 +15,17 @@ use crate::nightly::changes::{backup, has_backup};
 use crate::slow::timelines::hourly;
 
 const SHOP: &str = "--before-delete=/registry/namespaces/shop";
+const STOPPED: &str = "--controllers-stopped";
+const LEASE: &str = "leases/kube-system/kube-controller-manager";
+const SEALED: &str = "k8s:enc:aescbc:v1:k:";
+const WEB: [&str; 3] = ["deployments/shop/web", "replicasets/shop/web-1", "pods/shop/web-1-a"];
+const DEFINITION: &str = "apiextensions.k8s.io/customresourcedefinitions/widgets.example.com";
 
 struct Store {
     member: Member,
     repo: TempDir,
+    work: TempDir,
+    prefix: &'static str,
 }
 
 /// The UID of an object is its kind and its name.
@@ -26,9 +37,22 @@ fn object(kind: &str, name: &str, owner: Option<(&str, &str)>) -> Value {
     json!({"apiVersion": "v1", "kind": kind, "metadata": metadata})
 }
 
-fn with_spec(mut object: Value, spec: Value) -> Value {
-    object["spec"] = spec;
+fn with(mut object: Value, path: &str, value: impl Into<Value>) -> Value {
+    *path.split('.').fold(&mut object, |object, name| &mut object[name]) = value.into();
     object
+}
+
+fn ago(seconds: u64) -> String {
+    humantime::format_rfc3339_seconds(SystemTime::now() - Duration::from_secs(seconds)).to_string()
+}
+
+/// As a manager has written it so many seconds ago.
+fn by(object: Value, manager: &str, seconds: u64) -> Value {
+    with(object, "metadata.managedFields", json!([{"manager": manager, "time": ago(seconds)}]))
+}
+
+fn has_all(text: &str, parts: &[&str]) {
+    parts.iter().for_each(|part| assert!(text.contains(part), "{part:?} is not in {text}"));
 }
 
 impl Store {
@@ -38,86 +62,145 @@ impl Store {
             [hourly(repo.path()), flags.iter().map(|flag| (*flag).to_owned()).collect()].concat();
         let member = Member::start(&kelson_binary(), &flags);
         has_backup(&member, 1);
-        let store = Self { member, repo };
+        let store = Self { member, repo, work: temp_dir(), prefix: "/registry" };
         store.put("namespaces/shop", object("Namespace", "shop", None));
         store
     }
 
+    fn ask(&self, words: &[&str]) -> Said {
+        kelson([words, &["--endpoints", &self.member.endpoint()]].concat())
+    }
+
     fn ctl(&self, words: &[&str]) -> String {
-        kelson([words, &["--endpoints", &self.member.endpoint()]].concat()).ok()
+        self.ask(words).ok()
     }
 
     fn put(&self, key: &str, value: impl ToString) -> i64 {
-        let said = self.ctl(&["put", &format!("/registry/{key}"), &value.to_string(), "-w=json"]);
+        let said =
+            self.ctl(&["put", &format!("{}/{key}", self.prefix), &value.to_string(), "-w=json"]);
         serde_json::from_str::<Value>(&said).expect("JSON")["header"]["revision"]
             .as_i64()
             .expect("a revision")
     }
 
     fn get(&self, key: &str) -> String {
-        self.ctl(&["get", &format!("/registry/{key}"), "--print-value-only"]).trim().to_owned()
+        self.ctl(&["get", &format!("{}/{key}", self.prefix), "--print-value-only"])
+            .trim()
+            .to_owned()
+    }
+
+    fn read(&self, key: &str) -> Value {
+        serde_json::from_str(&self.get(key)).unwrap_or_else(|_| panic!("{key} is missing"))
     }
 
     fn mark(&self, key: &str) -> i64 {
-        let mut object: Value = serde_json::from_str(&self.get(key)).expect("an object");
-        object["metadata"]["deletionTimestamp"] = "2020-01-01T00:00:00Z".into();
-        self.put(key, object)
+        self.put(key, with(self.read(key), "metadata.deletionTimestamp", "2020-01-01T00:00:00Z"))
     }
 
     fn delete(&self, keys: &[&str]) {
-        keys.iter().for_each(|key| drop(self.ctl(&["del", &format!("/registry/{key}")])));
+        keys.iter().for_each(|key| drop(self.ctl(&["del", &format!("{}/{key}", self.prefix)])));
+    }
+
+    /// As the namespace controller does it.
+    fn delete_shop(&self, contents: &[&str]) {
+        self.mark("namespaces/shop");
+        self.delete(&[contents, &["namespaces/shop"]].concat());
     }
 
     fn modified(&self, key: &str) -> i64 {
-        let said = self.ctl(&["get", &format!("/registry/{key}"), "-w=json"]);
+        let said = self.ctl(&["get", &format!("{}/{key}", self.prefix), "-w=json"]);
         let found: Value = serde_json::from_str(&said).expect("JSON");
         found["kvs"][0]["mod_revision"].as_i64().unwrap_or_else(|| panic!("{key} is missing"))
     }
 
-    fn restore(&self, words: &[&str]) -> Said {
-        backup(
-            "restore-keys",
-            self.repo.path(),
-            &[words, &["--endpoints", &self.member.endpoint()]].concat(),
-        )
+    fn compact(&self) {
+        let revision = self.put("other", "");
+        self.ctl(&["compaction", &revision.to_string()]);
     }
 
-    fn deploy(&self) -> [&'static str; 3] {
-        let keys = ["deployments/shop/web", "replicasets/shop/web-1", "pods/shop/web-1-a"];
+    fn restore(&self, words: &[&str]) -> Said {
+        let connection = ["--endpoints", &self.member.endpoint(), STOPPED];
+        backup("restore-keys", self.repo.path(), &[words, &connection].concat())
+    }
+
+    fn work_flag(&self) -> String {
+        format!("--work-dir={}", self.work.path().display())
+    }
+
+    fn list(&self, words: &[&str]) -> Said {
+        self.ask(&[&["undo", &self.work_flag()], words].concat())
+    }
+
+    fn undo(&self, words: &[&str]) -> Said {
+        self.list(&[words, &[STOPPED]].concat())
+    }
+
+    /// Runs the first `kelson undo` that a text has.
+    fn follow(&self, advice: &str) -> Said {
+        let command = advice.split_once("kelson undo ").and_then(|it| it.1.lines().next());
+        let words = command.unwrap_or_else(|| panic!("no command in {advice}")).split(' ');
+        kelson(["undo"].into_iter().chain(words.filter(|word| *word != STOPPED)).chain([STOPPED]))
+    }
+
+    fn repository_flag(&self) -> String {
+        format!("--from={}", self.repo.path().display())
+    }
+
+    fn snapshot(&self) -> String {
+        let file = self.work.path().join("nightly.db").display().to_string();
+        self.ctl(&["ctl", "snapshot", "save", &file]);
+        format!("--from={file}")
+    }
+
+    fn deploy(&self) {
         // The pod is adopted, so it is older than its owner.
-        self.put(keys[2], object("Pod", "web-1-a", Some(("ReplicaSet", "web-1"))));
-        self.put(keys[0], object("Deployment", "web", None));
-        self.put(keys[1], object("ReplicaSet", "web-1", Some(("Deployment", "web"))));
-        keys
+        self.put(WEB[2], object("Pod", "web-1-a", Some(("ReplicaSet", "web-1"))));
+        self.put(WEB[0], object("Deployment", "web", None));
+        self.put(WEB[1], object("ReplicaSet", "web-1", Some(("Deployment", "web"))));
+    }
+
+    fn lead(&self, holder: &str, age: u64) {
+        let spec =
+            json!({"holderIdentity": holder, "leaseDurationSeconds": 2, "renewTime": ago(age)});
+        self.put(LEASE, with(object("Lease", "manager", None), "spec", spec));
+    }
+
+    /// Returns when the command holds the Lease.
+    fn begin_undo(&self, name: &str) -> Child {
+        let mut command = Command::new(kelson_binary());
+        command.args(["undo", name, &self.work_flag(), "--endpoints", &self.member.endpoint()]);
+        let mut child =
+            command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("starts");
+        let mut lines = BufReader::new(child.stderr.as_mut().expect("a pipe")).lines();
+        assert!(lines.any(|line| line.expect("text").starts_with("pausing")));
+        child
     }
 }
 
 #[test]
 fn a_namespace_comes_back_as_it_was_before_it_was_marked() {
-    let store = Store::start(&["--max-txn-ops=2"]);
-    let web = store.deploy();
-    let others = ["example.com/widgets/shop/w", "clusterroles/of-shop", "jobs/shop/old"];
+    let store = Store::start(&["--max-txn-ops=1"]);
+    store.deploy();
+    let others =
+        ["example.com/widgets/shop/w", "clusterroles/of-shop", "jobs/shop/old", "secrets/shop/s"];
     store.put(others[0], object("Widget", "w", None));
     store.put(others[1], object("ClusterRole", "of-shop", Some(("Namespace", "shop"))));
-    store.put(others[2], object("Job", "old", None));
+    store.put(others[2], object("Job", "old", Some(("CronJob", "nightly"))));
+    store.put(others[3], SEALED);
     store.mark(others[2]);
     let unrelated = ["configmaps/shop2/c", "example.com/shop/x", "namespaces/shop2"];
     unrelated.iter().for_each(|key| _ = store.put(key, object("Other", key, None)));
-    let pod = store.get(web[2]);
+    let pod = store.get(WEB[2]);
     let marked = store.mark("namespaces/shop");
-    store.mark(web[2]);
+    store.mark(WEB[2]);
     store.mark("namespaces/shop");
-    store.delete(&[&web[..], &others, &unrelated, &["namespaces/shop"]].concat());
+    store.delete(&[&WEB[..], &others, &unrelated, &["namespaces/shop"]].concat());
 
-    let point = format!(", revision {}. Leaves out 13 later saved revisions.\n", marked - 1);
+    let point = format!(", revision {}. Leaves out 14 later saved revisions.\n", marked - 1);
     let dry = store.restore(&[SHOP, "--dry-run"]);
     assert!(dry.err.starts_with("Recovery point: ") && dry.err.contains(&point), "{dry:?}");
-    let dry = dry.ok();
-    assert!(
-        dry.contains("\nPod              1\n") && dry.contains("would restore 6 of 7 keys"),
-        "{dry}"
-    );
-    assert_eq!(store.get(web[0]), "");
+    has_all(&dry.ok(), &["\nPod              1\n", "would restore 7 of 8 keys"]);
+    assert_eq!(store.get(WEB[0]), "");
     for words in [
         &[SHOP][..],
         &["--before-delete=/registry/pods/shop/", "--prefix"],
@@ -128,119 +211,450 @@ fn a_namespace_comes_back_as_it_was_before_it_was_marked() {
         let whole = backup("restore", store.repo.path(), &[words, &[&to]].concat());
         assert!(whole.code == Some(0) && whole.err.contains(&point), "{whole:?}");
     }
-    let orphan = store.restore(&["--before-delete=/registry/deployments/shop/web"]).failure(1);
-    assert!(orphan.contains("its namespace /registry/namespaces/shop is deleted"), "{orphan}");
-    let late = store
-        .restore(&["/registry/namespaces/shop", &format!("--to-revision={marked}")])
-        .failure(1);
+    let orphan = store.undo(&["-n", "shop", "deploy/web"]).failure(1);
+    has_all(&orphan, &[&format!("revision {} of", marked - 1), "its namespace shop is deleted"]);
+    let late = store.undo(&["ns/shop", &format!("--to-revision={marked}")]).failure(1);
     assert!(late.contains("is terminating at this recovery point"), "{late}");
 
-    assert!(store.restore(&[SHOP]).ok().contains("restored 6 of 7 keys"));
-    assert_eq!(store.get(web[2]), pod);
-    let [deployment, replicas, pod] = web.map(|key| store.modified(key));
+    assert!(store.restore(&[SHOP]).ok().contains("restored 7 of 8 keys"));
+    assert_eq!(store.get(WEB[2]), pod);
+    let order = [others[3], WEB[2], WEB[1], WEB[0], others[0], "namespaces/shop"];
+    assert!(order.map(|key| store.modified(key)).is_sorted_by(|one, next| one < next));
     let namespace = store.modified("namespaces/shop");
-    assert!(
-        deployment <= replicas
-            && replicas < pod
-            && pod < namespace
-            && namespace <= store.modified(others[1])
-    );
+    assert!(store.modified(others[1]) < namespace);
     assert!(unrelated.iter().chain([&others[2]]).all(|key| store.get(key).is_empty()));
-    assert!(store.restore(&[SHOP]).ok().contains("restored 0 of 7 keys"));
+    assert!(store.undo(&["namespace", "shop"]).ok().contains("restored 0 of 8 objects"));
     assert_eq!(store.modified("namespaces/shop"), namespace);
+}
+
+#[test]
+fn each_source_gives_the_same_plan_and_lists_the_deletion() {
+    let store = Store::start(&[]);
+    store.deploy();
+    let snapshot = store.snapshot();
+    let file = snapshot.trim_start_matches("--from=");
+    run("gzip".as_ref(), ["--keep", file]).ok();
+    store.delete_shop(&WEB);
+    let compressed = format!("{snapshot}.gz");
+    let repository = store.repository_flag();
+    let plan = store.undo(&["ns/shop", "--dry-run"]).ok();
+    has_all(&plan, &["restore  pod shop/web-1-a\n", "would restore 4 of 4 objects"]);
+    for source in [&snapshot, &compressed, &repository, "--from="] {
+        assert_eq!(store.undo(&["ns/shop", "--dry-run", source]).ok(), plan);
+        let list: Value =
+            serde_json::from_str(&store.list(&[source, "-wjson"]).ok()).expect("JSON");
+        let [row] = &list.as_array().expect("a list")[..] else { panic!("{list}") };
+        assert_eq!((&row["deleted"], &row["objects"]), (&json!("namespace shop"), &json!(4)));
+    }
+    // The deletion lies before two backups and a compaction.
+    for _ in 0..2 {
+        store.compact();
+        store.ctl(&["backup", "now"]);
+    }
+    assert_eq!(store.undo(&["ns/shop", "--dry-run", &repository]).ok(), plan);
+    store.follow(&store.list(&[&repository]).ok()).ok();
+    assert!(!store.get(WEB[2]).is_empty());
+    assert!(store.list(&[&repository]).ok().starts_with("No deletion"));
+
+    let mut bytes = std::fs::read(file).expect("reads");
+    *bytes.last_mut().expect("a digest") ^= 1;
+    std::fs::write(file, bytes).expect("writes");
+    assert!(store.undo(&["ns/shop", &snapshot]).failure(1).contains("is damaged"));
+}
+
+#[test]
+fn the_history_is_kept_over_a_compaction_but_not_taken_on_a_guess() {
+    let store = Store::start(&[]);
+    store.deploy();
+    store.delete(&WEB);
+    let list = store.list(&[]).ok();
+    has_all(&list, &["deployment shop/web", "kelson undo -n shop deployment/web --to-revision 5"]);
+    store.put("other", "");
+    store.compact();
+    let doubt = store.undo(&["-n", "shop", "deploy/web"]).failure(1);
+    assert!(
+        doubt.contains("a later one may have been compacted") && store.get(WEB[2]).is_empty(),
+        "{doubt}"
+    );
+    store.follow(&doubt).ok();
+    assert!(WEB.iter().all(|key| !store.get(key).is_empty()));
+
+    // A command that was killed knows its point.
+    store.delete_shop(&WEB);
+    store.lead("old", 0);
+    let mut killed = store.begin_undo("ns/shop");
+    killed.kill().and_then(|()| killed.wait()).expect("ends");
+    store.compact();
+    store.lead("", 0);
+    assert!(store.list(&["ns/shop"]).ok().contains("restored 4 of 4 objects"));
+}
+
+#[test]
+fn nothing_is_written_unless_the_controllers_are_paused() {
+    let store = Store::start(&[]);
+    store.deploy();
+    store.delete_shop(&WEB);
+    let refuses = |reason: &str| {
+        for words in [&["ns/shop"][..], &["ns/shop", "--dry-run"]] {
+            has_all(&store.list(words).failure(1), &[reason, STOPPED]);
+        }
+    };
+    refuses("it has no Lease");
+    store.put(LEASE, SEALED);
+    refuses("its Lease cannot be read");
+    store.lead("gone", 3600);
+    refuses("its Lease was last renewed");
+
+    store.lead("old", 0);
+    let robbed = store.begin_undo("ns/shop");
+    store.lead("thief", 0);
+    let said = robbed.wait_with_output().expect("ends");
+    assert!(!said.status.success() && store.get(WEB[2]).is_empty(), "{said:?}");
+
+    let began = Instant::now();
+    let mut undo = store.begin_undo("ns/shop");
+    let holder =
+        || store.read(LEASE)["spec"]["holderIdentity"].as_str().expect("a text").to_owned();
+    assert!(holder().starts_with("kelson-undo"));
+    assert!(undo.wait().expect("ends").success());
+    assert!(
+        began.elapsed() > Duration::from_secs(4),
+        "the old leader may act for the duration of its Lease"
+    );
+    assert!(holder().is_empty() && store.modified("namespaces/shop") < store.modified(LEASE));
+}
+
+#[test]
+fn what_was_deleted_shortly_before_the_namespace_is_named_with_its_point() {
+    let store = Store::start(&[]);
+    store.put("secrets/shop/revoked", by(object("Secret", "revoked", None), "kubectl", 4000));
+    store.delete(&["secrets/shop/revoked"]);
+    store.put("configmaps/other/tick", by(object("ConfigMap", "tick", None), "kubectl", 3000));
+    store.put("configmaps/shop/c", by(object("ConfigMap", "c", None), "kubectl", 0));
+    store.deploy();
+    store.delete(&[&["configmaps/shop/c"][..], &WEB].concat());
+    store.delete_shop(&[]);
+    has_all(
+        &store.list(&[]).ok(),
+        &["3 deletions in shop", "kelson undo namespace/shop --to-revision 9"],
+    );
+    has_all(
+        &store.restore(&[SHOP, "--dry-run"]).failure(1),
+        &["/registry/configmaps/shop/c", "--to-revision"],
+    );
+    let said = store.undo(&["ns/shop"]).failure(1);
+    has_all(&said, &["\n  configmap shop/c\n  deployment shop/web\nTo bring them back too"]);
+    assert!(!said.contains("revoked") && !store.get("namespaces/shop").is_empty(), "{said}");
+    assert!(store.follow(&said).ok().contains("restored 4 of 5 objects"));
+    assert_eq!(store.get("secrets/shop/revoked"), "");
+}
+
+#[test]
+fn a_namespace_that_exists_gets_its_missing_contents_but_no_pods_that_were_replaced() {
+    let store = Store::start(&[]);
+    store.deploy();
+    let keys = ["configmaps/shop/c", "secrets/shop/of-web"];
+    store.put(keys[0], object("ConfigMap", "c", None));
+    let before = store.put(keys[1], object("Secret", "of-web", Some(("Deployment", "web"))));
+    let snapshot = store.snapshot();
+    store.delete(&[WEB[2]]);
+    let before = format!("--to-revision={before}");
+    let ways: [&dyn Fn() -> Said; 3] =
+        [&|| store.undo(&["ns/shop"]), &|| store.undo(&["ns/shop", &snapshot]), &|| {
+            store.restore(&["/registry/namespaces/shop", &before])
+        }];
+    for undo in ways {
+        store.delete(&keys);
+        assert!(undo().ok().contains("restored 2 of"));
+        assert!(keys.iter().all(|key| !store.get(key).is_empty()) && store.get(WEB[2]).is_empty());
+    }
 }
 
 #[test]
 fn an_object_comes_back_with_its_dependents_also_while_it_is_terminating() {
     let store = Store::start(&[]);
-    let web = store.deploy();
-    store.put("configmaps/shop/c", object("ConfigMap", "c", None));
-    let deployment = store.get(web[0]);
-    store.mark(web[0]);
-    store.delete(&[web[2], web[1], "configmaps/shop/c"]);
+    store.deploy();
+    let service = ["services/specs/shop/db", "services/endpoints/shop/db"];
+    store.put(service[0], object("Service", "db", None));
+    store.put(service[1], object("Endpoints", "of-db", None));
+    let deployment = store.get(WEB[0]);
+    store.mark(WEB[0]);
+    store.delete(&[WEB[2], WEB[1], service[0], service[1]]);
     let pod = store.restore(&["--before-delete=/registry/pods/shop/web-1-a"]).failure(1);
     assert!(pod.contains("its owner /registry/replicasets/shop/web-1 is deleted"), "{pod}");
-    let said = store.restore(&["--before-delete=/registry/deployments/shop/web"]).ok();
-    assert!(said.contains("restored 3 of 3 keys"), "{said}");
-    assert_eq!((store.get(web[0]), store.get("configmaps/shop/c")), (deployment, String::new()));
-
-    store.delete(&web);
-    let mut recreated = object("Deployment", "web", None);
-    recreated["metadata"]["uid"] = "another".into();
-    store.put(web[0], &recreated);
-    let said = store.restore(&["--before-delete=/registry/deployments/shop/web"]).ok();
-    assert!(said.contains("restored 0 of 3 keys") && store.get(web[1]).is_empty(), "{said}");
+    assert!(store.undo(&["-n=shop", "Deployments.apps/web"]).ok().contains("restored 3 of 3"));
+    assert_eq!((store.get(WEB[0]), store.get(service[0])), (deployment, String::new()));
+    assert!(store.undo(&["svc/db"]).failure(1).contains("add -n shop"));
+    assert!(store.undo(&["-n=shop", "svc/db"]).ok().contains("restored 2 of 2"));
+    assert!(store.undo(&["teapot/db"]).failure(1).contains("no resource \"teapot\""));
 }
 
 #[test]
-fn a_service_comes_back_with_its_endpoints() {
+fn recreated_objects_are_named_and_one_flag_replaces_them() {
     let store = Store::start(&[]);
     store.deploy();
-    let keys = ["services/specs/shop/db", "services/endpoints/shop/db"];
-    store.put(keys[0], object("Service", "db", None));
-    store.put(keys[1], object("Endpoints", "of-db", None));
-    let endpoints = store.get(keys[1]);
-    keys.iter().for_each(|key| store.delete(&[key]));
-    let said = store.restore(&["--before-delete=/registry/services/specs/shop/db"]).ok();
-    assert!(said.contains("restored 2 of 2 keys"), "{said}");
-    assert_eq!(store.get(keys[1]), endpoints);
+    let secret = "secrets/shop/password";
+    store.put(secret, format!("{SEALED}old"));
+    let old = ["namespaces/shop", WEB[0], secret].map(|key| (key, store.get(key)));
+    store.delete_shop(&[&WEB[..], &[secret]].concat());
+    store.put(old[0].0, with(object("Namespace", "shop", None), "metadata.uid", "new-1"));
+    store.put(old[1].0, with(object("Deployment", "web", None), "metadata.uid", "new-2"));
+    store.put(secret, format!("{SEALED}new"));
+    assert!(store.list(&[]).ok().contains("namespace shop (recreated)"));
+    let said = store.undo(&["ns/shop"]).failure(1);
+    has_all(
+        &said,
+        &["\n  namespace shop\n", "\n  deployment shop/web\n", "\n  secret shop/password "],
+    );
+    assert!(store.get(WEB[1]).is_empty() && store.get(secret).ends_with("new"));
+    assert!(store.follow(&said).ok().contains("restored 5 of 5 objects"));
+    old.iter().for_each(|(key, value)| assert_eq!(store.get(key), *value));
+
+    // An encrypted object that was restored and then changed is not taken for a new one.
+    let secret = "secrets/shop/token";
+    store.put(secret, SEALED);
+    store.delete(&[secret]);
+    store.undo(&["-n=shop", "secret/token"]).ok();
+    store.put(secret, format!("{SEALED}changed"));
+    assert!(store.undo(&["-n=shop", "secret/token"]).ok().contains("restored 0 of 1"));
 }
 
 #[test]
 fn what_cannot_come_back_is_named() {
     let store = Store::start(&[]);
-    let service =
-        |name| with_spec(object("Service", name, None), json!({"clusterIPs": ["10.96.0.7"]}));
-    let definition = "apiextensions.k8s.io/customresourcedefinitions/widgets.example.com";
-    let claim =
-        with_spec(object("PersistentVolumeClaim", "data", None), json!({"volumeName": "disk"}));
+    let service = |name, spec| with(object("Service", name, None), "spec", spec);
+    let claim = |name| with(object("PersistentVolumeClaim", name, None), "spec.volumeName", name);
     let objects = [
-        ("services/specs/shop/web", service("web")),
-        ("persistentvolumeclaims/shop/data", claim),
-        ("persistentvolumes/disk", object("PersistentVolume", "disk", None)),
-        (definition, object("CustomResourceDefinition", "widgets", None)),
+        ("services/specs/shop/web", service("web", json!({"clusterIPs": ["10.96.0.7"]}))),
+        ("services/specs/shop/lb", service("lb", json!({"healthCheckNodePort": 31_111}))),
+        ("persistentvolumeclaims/shop/data", claim("data")),
+        ("persistentvolumeclaims/shop/logs", claim("logs")),
+        ("persistentvolumes/data", object("PersistentVolume", "data", None)),
+        ("persistentvolumes/logs", object("PersistentVolume", "logs", None)),
+        (DEFINITION, object("CustomResourceDefinition", "widgets", None)),
         ("example.com/widgets/shop/w", object("Widget", "w", None)),
     ];
     objects.iter().for_each(|(key, object)| _ = store.put(key, object));
-    store.mark("namespaces/shop");
-    store.delete(&objects.map(|(key, _)| key));
-    store.delete(&["namespaces/shop"]);
-    store.put("services/specs/other/new", service("new"));
-    for words in [&[SHOP, "--dry-run"][..], &[SHOP]] {
-        let said = store.restore(words).failure(1);
-        for part in [
-            "the volume disk of /registry/persistentvolumeclaims/shop/data was deleted",
-            "/registry/services/specs/other/new has its cluster IP 10.96.0.7 now",
-            &format!("its definition /registry/{definition} is deleted"),
-            "2 of 4 objects cannot be brought back",
-        ] {
-            assert!(said.contains(part), "{said}");
-        }
+    store.delete_shop(&objects.map(|(key, _)| key));
+    let taken = json!({"clusterIPs": ["10.96.0.7"], "ports": [{"nodePort": 31_111}]});
+    store.put("services/specs/other/new", service("new", taken));
+    store.put("persistentvolumeclaims/shop/logs", claim("new"));
+    for words in [&["ns/shop", "--overwrite", "--dry-run"][..], &["ns/shop", "--overwrite"]] {
+        has_all(
+            &store.undo(words).failure(1),
+            &[
+                "persistentvolumeclaim shop/data: its volume data was deleted\n",
+                "shop/logs: its volume logs was deleted, so the new claim stays",
+                "service other/new has its cluster IP 10.96.0.7 now",
+                "service other/new has its node port 31111 now",
+                "widgets.example.com is deleted: restore that first",
+                "4 of 6 objects cannot be brought back",
+            ],
+        );
     }
     assert!(
-        !store.get("namespaces/shop").is_empty() && store.get("persistentvolumes/disk").is_empty()
+        !store.get("namespaces/shop").is_empty() && store.get("persistentvolumes/data").is_empty()
     );
 }
 
 #[test]
-fn encrypted_objects_need_a_time_and_come_back_in_the_order_of_their_age() {
+fn encrypted_objects_that_may_be_dependents_are_listed_and_stay_deleted() {
     let store = Store::start(&[]);
-    let keys = [
-        "namespaces/sealed",
-        "deployments/sealed/web",
-        "replicasets/sealed/web-1",
-        "pods/sealed/web-1-a",
-    ];
-    let before = keys.map(|key| store.put(key, "k8s:enc:aescbc:v1:k:one"))[3];
+    let names = json!({"kind": "Widget", "shortNames": ["wg"]});
+    let definition = with(object("CustomResourceDefinition", "widgets", None), "spec.names", names);
+    store.put(DEFINITION, with(definition, "apiVersion", "apiextensions.k8s.io/v1"));
+    let keys =
+        ["secrets/ci/earlier", "example.com/widgets/main", "configmaps/shop/c", "secrets/ci/token"];
+    store.put(keys[1], object("Widget", "main", None));
+    store.put(keys[2], object("ConfigMap", "c", Some(("Widget", "main"))));
+    [keys[0], keys[3]].iter().for_each(|key| _ = store.put(key, format!("{SEALED}{key}")));
+    store.delete(&keys);
+    let said = store.undo(&["wg/main"]).failure(1);
+    has_all(&said, &["so they stay deleted:\n  secret ci/token\nTo bring one back"]);
+    assert_eq!(keys.map(|key| store.get(key).is_empty()), [true, false, false, true]);
+    store.follow(&said).ok();
+    assert_eq!(keys.map(|key| store.get(key).is_empty()), [true, false, false, false]);
+}
+
+#[test]
+fn an_encrypted_namespace_needs_a_recovery_point() {
+    let store = Store::start(&[]);
+    let keys = ["namespaces/sealed", "deployments/sealed/web", "pods/sealed/web-1-a"];
+    let before = keys.map(|key| store.put(key, format!("{SEALED}{key}")))[2];
     let before = format!("--to-revision={before}");
-    store.put(keys[0], "k8s:enc:aescbc:v1:k:marked");
+    store.put(keys[0], format!("{SEALED}marked"));
     store.delete(&keys[1..]);
-    let unknown = store.restore(&["/registry/namespaces/sealed", &before]).failure(1);
+    let unknown = store.undo(&["ns/sealed", &before]).failure(1);
     assert!(unknown.contains("hides whether it is terminating"), "{unknown}");
     store.delete(&keys[..1]);
     let asked = store.restore(&["--before-delete=/registry/namespaces/sealed"]).failure(1);
-    assert!(asked.contains("--to-time 20") && asked.contains(&before.replace('=', " ")), "{asked}");
-    store.restore(&["/registry/namespaces/sealed", &before]).ok();
-    let [namespace, deployment, replicas, pod] = keys.map(|key| store.modified(key));
-    assert!(deployment <= replicas && replicas < pod && pod < namespace);
+    has_all(&asked, &["--to-time 20", &before.replace('=', " ")]);
+    let asked = store.undo(&["ns/sealed"]).failure(1);
+    assert!(store.follow(&asked).ok().contains("restored 3 of 3"));
+    assert!(store.get(keys[0]).ends_with(keys[0]));
+}
+
+#[test]
+fn a_bad_change_goes_back_with_the_next_generation_and_without_a_pause() {
+    let store = Store::start(&[]);
+    let version = |generation: i64, image: &str| {
+        let object = with(object("Deployment", "web", None), "metadata.generation", generation);
+        with(with(object, "spec.image", image), "status.observedGeneration", generation)
+    };
+    let good = store.put(WEB[0], by(version(1, "good"), "helm", 900));
+    store.put(WEB[0], by(version(2, "bad"), "kubectl-edit", 300));
+    let history = store.ctl(&["history", "-n", "shop", "deploy/web"]);
+    has_all(
+        &history,
+        &[
+            "Z, by helm\n",
+            "Z, by kubectl-edit\n",
+            "  - spec.image: \"good\"\n",
+            "  + spec.image: \"bad\"\n",
+        ],
+    );
+    assert!(!history.contains("managedFields"), "{history}");
+    let snapshot = store.snapshot();
+    assert_eq!(kelson(["history", "-n", "shop", "deploy/web", &snapshot]).ok(), history);
+    let raw = store.ctl(&["history", "-n=shop", "deploy/web", &format!("--print-revision={good}")]);
+    assert_eq!(serde_json::from_str::<Value>(&raw).expect("JSON")["spec"]["image"], "good");
+    let top = store.ctl(&["top", "writes"]);
+    assert!(
+        top.lines().nth(2).is_some_and(|it| it.contains(WEB[0]) && it.ends_with("kubectl-edit")),
+        "{top}"
+    );
+
+    has_all(&store.list(&["-n=shop", "deploy/web"]).failure(1), &["no deletion", "add --to-time"]);
+    assert!(
+        store
+            .list(&["-n=shop", "deploy/web", "--to-time=1h"])
+            .failure(1)
+            .contains("no such recovery point")
+    );
+    assert!(
+        store
+            .list(&["-n=shop", "deploy/web", "--to-time=1m", &snapshot])
+            .failure(1)
+            .contains("ends at")
+    );
+    for restored in ["restored 1 of 1", "restored 0 of 1"] {
+        assert!(store.list(&["-n=shop", "deploy/web", "--to-time=10m"]).ok().contains(restored));
+        let now = store.read(WEB[0]);
+        let found = [
+            &now["spec"]["image"],
+            &now["metadata"]["generation"],
+            &now["status"]["observedGeneration"],
+        ];
+        assert_eq!(found, [&json!("good"), &json!(3), &json!(2)]);
+    }
+}
+
+#[test]
+fn the_prefix_is_found_in_the_data_and_each_value_must_fit_its_key() {
+    let mut store = Store::start(&[]);
+    store.put("configmaps/shop/outer", object("ConfigMap", "outer", None));
+    store.delete_shop(&["configmaps/shop/outer"]);
+    store.prefix = "/registry/blue";
+    store.put("namespaces/shop", object("Namespace", "shop", None));
+    store.put("namespaces/kube-system", object("Namespace", "kube-system", None));
+    store.deploy();
+    let snapshot = store.snapshot();
+    store.delete_shop(&WEB);
+    has_all(
+        &store.undo(&["ns/shop"]).failure(1),
+        &["/registry and /registry/blue", "--etcd-prefix"],
+    );
+    assert!(store.undo(&["ns/shop", "--etcd-prefix=/registry/"]).ok().contains("restored 2 of 2"));
+    assert!(
+        store
+            .restore(&["--before-delete=/registry/blue/namespaces/shop"])
+            .ok()
+            .contains("restored 4 of 4")
+    );
+
+    let blue = ["ns/shop", "--etcd-prefix=/registry/blue"];
+    for (value, said) in
+        [(object("Job", "x", None).to_string(), "of the kind Job"), ("?".into(), "unknown format")]
+    {
+        store.put(WEB[2], value);
+        let point = format!("--to-revision={}", store.modified(WEB[2]));
+        store.delete(&WEB[2..]);
+        assert!(store.undo(&[&blue[..], &[&point]].concat()).failure(1).contains(said));
+    }
+    store.put("namespaces/kube-system", object("Namespace", "of another cluster", None));
+    assert!(store.undo(&[&blue[..], &[&snapshot]].concat()).failure(1).contains("another cluster"));
+}
+
+#[test]
+fn a_workload_comes_back_with_the_claims_that_its_pods_have_mounted() {
+    let store = Store::start(&[]);
+    let keys = ["statefulsets/shop/db", "pods/shop/db-0", "persistentvolumeclaims/shop/data-db-0"];
+    let set = |replicas: i64| with(object("StatefulSet", "db", None), "spec.replicas", replicas);
+    let volumes = json!([{"name": "none"}, {"persistentVolumeClaim": {"claimName": "data-db-0"}}]);
+    let claim = object("PersistentVolumeClaim", "data-db-0", None);
+    store.put(keys[0], set(1));
+    store.put(
+        keys[1],
+        with(object("Pod", "db-0", Some(("StatefulSet", "db"))), "spec.volumes", volumes),
+    );
+    store.put(keys[2], &claim);
+    store.delete(&keys);
+    assert!(store.undo(&["-n=shop", "sts/db"]).ok().contains("restored 3 of 3"));
+
+    store.mark(keys[2]);
+    store.delete(&keys);
+    let said = store.undo(&["-n=shop", "sts/db"]).failure(1);
+    assert!(said.contains("shop/data-db-0") && store.get(keys[0]).is_empty(), "{said}");
+    assert!(store.follow(&said).ok().contains("restored 3 of 3"));
+
+    let before = store.put(keys[0], set(0)) - 1;
+    store.put(keys[2], object("PersistentVolumeClaim", "data-db-0", Some(("Pod", "db-0"))));
+    store.delete(&keys[1..]);
+    assert!(store.list(&[]).ok().contains("persistentvolumeclaim shop/data-db-0"));
+    store.undo(&["-n=shop", "sts/db", &format!("--to-revision={before}")]).ok();
+    assert_eq!((store.read(keys[0]), store.read(keys[2])), (set(1), claim));
+}
+
+#[test]
+fn a_namespace_comes_back_with_what_it_owns_in_other_ones() {
+    let store = Store::start(&[]);
+    let keys = ["clusterroles/of-shop", "configmaps/shared/c", "configmaps/shared/unrelated"];
+    store.put(keys[0], object("ClusterRole", "of-shop", Some(("Namespace", "shop"))));
+    store.put(keys[1], object("ConfigMap", "c", Some(("ClusterRole", "of-shop"))));
+    store.put(keys[2], object("ConfigMap", "unrelated", None));
+    store.delete_shop(&keys);
+    store.undo(&["ns/shop"]).ok();
+    assert_eq!(keys.map(|key| store.get(key).is_empty()), [false, false, true]);
+}
+
+#[test]
+fn a_definition_keeps_the_versions_in_which_objects_are_stored() {
+    let store = Store::start(&[]);
+    let definition = |versions: &[&str]| {
+        let named = Vec::from_iter(versions.iter().map(|name| json!({"name": name})));
+        let object = object("CustomResourceDefinition", "widgets", None);
+        let object =
+            with(with(object, "apiVersion", "apiextensions.k8s.io/v1"), "spec.versions", named);
+        with(object, "status.storedVersions", versions.to_vec())
+    };
+    let before = format!("--to-revision={}", store.put(DEFINITION, definition(&["v1"])));
+    store.put(DEFINITION, definition(&["v1", "v2"]));
+    assert!(
+        store.undo(&["crd/widgets.example.com", &before]).failure(1).contains("its version v2")
+    );
+    assert_eq!(store.read(DEFINITION), definition(&["v1", "v2"]));
+}
+
+#[test]
+fn inspect_reads_a_repository_and_one_of_its_backups() {
+    let store = Store::start(&[]);
+    store.deploy();
+    store.ctl(&["backup", "now"]);
+    let files =
+        std::fs::read_dir(store.repo.path()).expect("lists").map(|it| it.expect("a file").path());
+    let last = files.filter(|path| path.to_string_lossy().ends_with("revision-5.db.zst")).max();
+    for path in [store.repo.path(), &last.expect("a backup")] {
+        let said = kelson(["inspect".as_ref(), path.as_os_str()]).ok();
+        assert!(said.starts_with("4 keys with"), "{said}");
+    }
 }

@@ -1,11 +1,11 @@
 //! Finds the recovery points that can be restored: each is a backup, and the changes after it up to a position.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use kelson_storage::Position;
 
 use super::catalog::Catalog;
-use super::deletion::{Deletion, deleted_with, missing_after};
+use super::deletion::{Deletion, missing_after};
 use super::file::{ChangeFile, distinct, reach};
 use super::point::RecoveryPoint;
 use super::times::{self, Span};
@@ -483,15 +483,6 @@ impl<'a> RecoveryPoints<'a> {
         let same = entries.iter().rfind(|entry| entry.revision == point.revision);
         let entry = same.or_else(|| entries.iter().find(|entry| entry.revision > point.revision));
         Ok(entry.and_then(|entry| entry.utc()).unwrap_or(file.last_time()).max(point.base.time))
-    }
-
-    pub(crate) fn deleted_with(
-        &self,
-        point: &RecoveryPoint<'_>,
-        is_named: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<BTreeSet<Vec<u8>>, BackupError> {
-        let files = self.line_of(point).map_or(&[][..], |line| &line.files);
-        deleted_with(self.repository.backend(), files, point.revision, is_named)
     }
 
     /// The first and the last revision of each range of a timeline, in their order.

@@ -1,29 +1,35 @@
-//! The running cluster that `kelson backup restore-keys` reads and writes.
+//! The running cluster that `kelson undo` and `kelson backup restore-keys` read and write.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clap::ArgMatches;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::response_op::Response;
 use kelson_api::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp,
-    ResponseHeader, TxnRequest,
+    Compare, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
+    ResponseHeader, StatusRequest, TxnRequest,
 };
 use kelson_api::mvccpb::KeyValue;
 use kelson_client::{CallError, Client};
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
+use crate::ctl::settings::Settings;
+use crate::ctl::snapshot;
+
 /// Time limit of each request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// Keys in one response of a list.
+/// Keys in one response of a list, with their values and without.
 const PAGE: i64 = 200;
+const PAGE_OF_KEYS: i64 = 10_000;
 
 /// All calls block.
-pub(super) struct Live<'a> {
+pub(crate) struct Live<'a> {
     client: Client,
     runtime: &'a Runtime,
     /// Whether each lease that was asked for is alive.
@@ -31,9 +37,9 @@ pub(super) struct Live<'a> {
 }
 
 /// A put that takes place only if its key has this modification revision; 0 = it does not exist.
-pub(super) struct Put {
-    pub(super) request: PutRequest,
-    pub(super) expected: Option<i64>,
+pub(crate) struct Put {
+    pub(crate) request: PutRequest,
+    pub(crate) expected: Option<i64>,
 }
 
 fn op(request: Request) -> RequestOp {
@@ -50,20 +56,37 @@ fn unchanged(key: &Bytes, revision: i64) -> Compare {
 }
 
 /// Whether a transaction may succeed in halves: a member may have lower limits than the usual ones.
-fn is_too_large(error: &CallError) -> bool {
+pub(crate) fn is_too_large(error: &CallError) -> bool {
     error.is(Error::TooManyOps) || error.is(Error::RequestTooLarge)
 }
 
 /// The text for a request that has failed.
-pub(super) fn failure(doing: &str, key: &[u8], error: &CallError) -> String {
+pub(crate) fn failure(doing: &str, key: &[u8], error: &CallError) -> String {
     let fix =
         if error.is(Error::PermissionDenied) { "; name another user with --user" } else { "" };
     format!("{doing} {}: {error}{fix}", key.escape_ascii())
 }
 
 impl<'a> Live<'a> {
-    pub(super) fn new(client: Client, runtime: &'a Runtime) -> Self {
-        Self { client, runtime, leases: HashMap::new() }
+    /// Connects as the flags say, and fails soon if no member answers.
+    pub(crate) fn connect(matches: &ArgMatches, runtime: &'a Runtime) -> Result<Self, String> {
+        let client = runtime.block_on(async {
+            let settings = Settings::read(matches).await.map_err(|failure| failure.text)?;
+            let client = settings.client(None).await.map_err(|failure| failure.text)?;
+            let answer =
+                client.until(settings.deadline()).call_idempotent(TxnRequest::default()).await;
+            let endpoints = settings.options.endpoints.join(",");
+            answer.map(|_| client).map_err(|error| format!("{endpoints}: {error}"))
+        })?;
+        Ok(Self { client, runtime, leases: HashMap::new() })
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    pub(crate) fn runtime(&self) -> &'a Runtime {
+        self.runtime
     }
 
     fn soon(&self) -> Client {
@@ -71,7 +94,7 @@ impl<'a> Live<'a> {
     }
 
     /// Unlike the status, an empty transaction is linearizable and needs no permission.
-    pub(super) fn header(&self) -> Result<ResponseHeader, String> {
+    pub(crate) fn header(&self) -> Result<ResponseHeader, String> {
         let answer = self.runtime.block_on(self.soon().call_idempotent(TxnRequest::default()));
         Ok(answer
             .map_err(|error| format!("read the revision: {error}"))?
@@ -79,7 +102,24 @@ impl<'a> Live<'a> {
             .unwrap_or_default())
     }
 
-    pub(super) fn has_lease(&mut self, id: i64) -> Result<bool, CallError> {
+    /// The size of its database. Unit: bytes.
+    pub(crate) fn size(&self) -> Result<u64, String> {
+        let status = self.runtime.block_on(self.soon().call(StatusRequest {}));
+        Ok(status.map_err(|error| failure("read", b"the status", &error))?.db_size.unsigned_abs())
+    }
+
+    /// The member has all that was acknowledged before the last [`Self::header`].
+    pub(crate) fn save_snapshot(&self, path: &Path) -> Result<(), String> {
+        self.runtime
+            .block_on(snapshot::save(&self.client, &path.with_extension("part"), path))
+            .map(drop)
+    }
+
+    pub(crate) fn range(&self, request: RangeRequest) -> Result<RangeResponse, CallError> {
+        self.runtime.block_on(self.soon().call(request))
+    }
+
+    pub(crate) fn has_lease(&mut self, id: i64) -> Result<bool, CallError> {
         if let Some(is_alive) = self.leases.get(&id).copied().or((id == 0).then_some(true)) {
             return Ok(is_alive);
         }
@@ -93,21 +133,29 @@ impl<'a> Live<'a> {
     }
 
     /// Whether a key has this modification revision.
-    pub(super) fn is_unchanged(&self, key: &Bytes, revision: i64) -> Result<bool, CallError> {
+    pub(crate) fn is_unchanged(&self, key: &Bytes, revision: i64) -> Result<bool, CallError> {
         let request = TxnRequest { compare: vec![unchanged(key, revision)], ..Default::default() };
         Ok(self.runtime.block_on(self.soon().call_idempotent(request))?.succeeded)
     }
 
     /// Reads a few keys at one revision, in their order.
-    pub(super) fn get(&self, keys: &[Bytes]) -> Result<Vec<Option<KeyValue>>, String> {
-        let range = |key: &Bytes| RangeRequest { key: key.clone(), ..Default::default() };
+    pub(crate) fn get(
+        &self,
+        keys: &[Bytes],
+        keys_only: bool,
+    ) -> Result<Vec<Option<KeyValue>>, String> {
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
+        let range =
+            |key: &Bytes| RangeRequest { key: key.clone(), keys_only, ..Default::default() };
         let success = keys.iter().map(|key| op(Request::RequestRange(range(key)))).collect();
         let request = TxnRequest { success, ..Default::default() };
         let responses = match self.runtime.block_on(self.soon().call_idempotent(request)) {
             Ok(answer) => answer.responses,
             Err(error) if is_too_large(&error) && keys.len() > 1 => {
                 let (first, second) = keys.split_at(keys.len() / 2);
-                return Ok([self.get(first)?, self.get(second)?].concat());
+                return Ok([self.get(first, keys_only)?, self.get(second, keys_only)?].concat());
             }
             Err(error) => return Err(failure("read", &keys[0], &error)),
         };
@@ -119,7 +167,12 @@ impl<'a> Live<'a> {
     }
 
     /// Reads all keys with a prefix that ends with a slash.
-    pub(super) fn list(&self, prefix: &str, mut each: impl FnMut(KeyValue)) -> Result<(), String> {
+    pub(crate) fn list(
+        &self,
+        prefix: &str,
+        keys_only: bool,
+        mut each: impl FnMut(KeyValue) -> Result<(), String>,
+    ) -> Result<(), String> {
         assert!(prefix.ends_with('/'), "the byte after it is the digit 0");
         let range_end = Bytes::from(format!("{}0", &prefix[..prefix.len() - 1]));
         let mut key = Bytes::from(prefix.to_owned());
@@ -127,61 +180,42 @@ impl<'a> Live<'a> {
             let request = RangeRequest {
                 key,
                 range_end: range_end.clone(),
-                limit: PAGE,
+                limit: if keys_only { PAGE_OF_KEYS } else { PAGE },
+                keys_only,
                 ..Default::default()
             };
-            let page = self.runtime.block_on(self.soon().call(request));
-            let page = page.map_err(|error| failure("read", prefix.as_bytes(), &error))?;
+            let page =
+                self.range(request).map_err(|error| failure("read", prefix.as_bytes(), &error))?;
             let next =
                 page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], &[0]].concat());
-            page.kvs.into_iter().for_each(&mut each);
+            page.kvs.into_iter().try_for_each(&mut each)?;
             let Some(next) = next else { return Ok(()) };
             key = next.into();
         }
     }
 
     /// Returns the new revision of the key, or `None` if it did not have the expected one.
-    pub(super) fn put(&self, put: &Put) -> Result<Option<i64>, CallError> {
+    pub(crate) fn put(&self, put: &Put) -> Result<Option<i64>, CallError> {
         let answer = self.runtime.block_on(self.soon().call(put.transaction()))?;
         Ok(answer.header.filter(|_| answer.succeeded).map(|header| header.revision))
     }
 
-    /// Writes in one revision, as far as the limits of the cluster allow. The caller reads what has come of it: a
-    /// key may have changed, or its lease may have ended.
-    pub(super) fn put_together(&mut self, puts: &[Put]) -> Result<(), String> {
-        let written = match puts {
-            [] => return Ok(()),
-            [one] => self.put(one).map(drop),
-            _ => {
-                let success = puts.iter().map(|put| op(Request::RequestTxn(put.transaction())));
-                let request = TxnRequest { success: success.collect(), ..Default::default() };
-                self.runtime.block_on(self.soon().call(request)).map(drop)
-            }
-        };
-        let Err(error) = written else { return Ok(()) };
-        let has_expired = error.is(Error::LeaseNotFound);
-        if puts.len() > 1 && (has_expired || is_too_large(&error)) {
-            let (first, second) = puts.split_at(puts.len() / 2);
-            self.put_together(first)?;
-            self.put_together(second)
-        } else if has_expired {
-            self.leases.insert(puts[0].request.lease, false);
-            Ok(())
-        } else {
-            Err(failure("write", &puts[0].request.key, &error))
+    /// Writes all in one revision, and returns that. `None`: one of the keys, or that of `guard`, did not have the
+    /// expected revision. A repetition after a lost answer ends like that, too.
+    pub(crate) fn put_together(
+        &self,
+        guard: Option<(Bytes, i64)>,
+        puts: &[Put],
+    ) -> Result<Option<i64>, CallError> {
+        let mut request = TxnRequest::default();
+        request.compare.extend(guard.map(|(key, revision)| unchanged(&key, revision)));
+        for own in puts.iter().map(Put::transaction) {
+            assert!(!own.compare.is_empty(), "only a conditional put may be repeated");
+            request.compare.extend(own.compare);
+            request.success.extend(own.success);
         }
-    }
-
-    /// Deletes a key if it has this modification revision, and tells whether it had.
-    pub(super) fn delete(&self, key: &Bytes, revision: i64) -> Result<bool, String> {
-        let delete = DeleteRangeRequest { key: key.clone(), ..Default::default() };
-        let request = TxnRequest {
-            compare: vec![unchanged(key, revision)],
-            success: vec![op(Request::RequestDeleteRange(delete))],
-            failure: Vec::new(),
-        };
-        let answer = self.runtime.block_on(self.soon().call(request));
-        Ok(answer.map_err(|error| failure("delete", key, &error))?.succeeded)
+        let answer = self.runtime.block_on(self.soon().call_idempotent(request))?;
+        Ok(answer.header.filter(|_| answer.succeeded).map(|header| header.revision))
     }
 }
 

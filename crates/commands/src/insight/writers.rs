@@ -1,0 +1,95 @@
+//! The most written keys, from the last revisions of a store. Under Kubernetes every client is kube-apiserver, so only
+//! the field manager tells which controller has written.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kelson_api::etcdserverpb::{TxnRequest, WatchCreateRequest};
+use kelson_api::mvccpb::KeyValue;
+use kelson_client::{CallError, Client};
+use kelson_kubernetes::Value;
+use kelson_report::tables::{Cell, Table};
+use kelson_report::text::shortened;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::replay::replay;
+
+/// A minute of a middling cluster, and a few megabytes to read.
+const REVISIONS: i64 = 2000;
+/// After this time, what was read has to do.
+const READ_WITHIN: Duration = Duration::from_secs(3);
+
+/// A key, with its part of the recent writes.
+#[derive(Serialize)]
+pub(super) struct Written {
+    key: String,
+    writes: usize,
+    /// From 0 to 1.
+    share: f64,
+    manager: Option<String>,
+}
+
+pub(super) async fn most_written(
+    client: &Client,
+    deadline: Option<Instant>,
+    rows: usize,
+) -> Result<Vec<Written>, CallError> {
+    let header = client.until(deadline).call_idempotent(TxnRequest::default()).await?.header;
+    let last = header.unwrap_or_default().revision;
+    let mut keys: HashMap<Vec<u8>, (usize, Option<String>)> = HashMap::new();
+    let mut count = |kv: KeyValue| {
+        let (writes, manager) = keys.entry(kv.key.to_vec()).or_default();
+        *writes += 1;
+        if let Some(object) = Value::of(&kv.value).object() {
+            *manager = object.latest_manager().map(|name| shortened(name.as_bytes()));
+        }
+    };
+    let read = async {
+        let all = Bytes::from_static(&[0]);
+        let mut start = Some((last - REVISIONS + 1).max(1));
+        while let Some(start_revision) = start {
+            let request = WatchCreateRequest {
+                key: all.clone(),
+                range_end: all.clone(),
+                start_revision,
+                ..Default::default()
+            };
+            start = replay(client, request, last, &mut count).await?.map(|compacted| compacted + 1);
+        }
+        Ok(())
+    };
+    match tokio::time::timeout(READ_WITHIN, read).await {
+        Err(_) if keys.is_empty() => return Err(CallError::DeadlineExceeded),
+        Ok(Err(error)) => return Err(error),
+        Err(_) | Ok(Ok(())) => {}
+    }
+    let total: usize = keys.values().map(|it| it.0).sum();
+    let mut keys = Vec::from_iter(keys);
+    keys.sort_unstable_by(|one, other| other.1.0.cmp(&one.1.0).then(one.0.cmp(&other.0)));
+    let written = keys.into_iter().take(rows).map(|(key, (writes, manager))| Written {
+        key: shortened(&key),
+        writes,
+        share: writes as f64 / total as f64,
+        manager,
+    });
+    Ok(written.collect())
+}
+
+pub(super) fn table(written: &[Written]) -> Table {
+    let row = |Written { key, writes, share, manager }: &Written| {
+        vec![
+            Cell(key.clone(), None),
+            Cell(writes.to_string(), Some(*writes as f64)),
+            Cell(format!("{:.0} %", share * 100.0), Some(*share)),
+            Cell(manager.clone().unwrap_or_default(), None),
+        ]
+    };
+    Table {
+        view: "writes",
+        title: "Most written keys of the last revisions",
+        columns: &["Key", "Writes", "Share", "Latest field manager"],
+        rows: written.iter().map(row).collect(),
+    }
+}

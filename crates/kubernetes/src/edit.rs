@@ -1,0 +1,136 @@
+//! The values that an undo makes itself: an earlier version of an object that exists, the Lease of a leader, and
+//! the allocation of node ports. All others are written as they were stored.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use serde::Deserialize;
+
+use crate::document::{Content, Field, METADATA, SPEC, STATUS};
+use crate::object::{Object, Time};
+use crate::stored::Stored;
+
+const GENERATION: Field = Field(7, "generation");
+
+/// The earlier version of an object as its next one: with the present status, and the next generation, so that
+/// controllers notice it. `None`: one of the two cannot be read.
+#[must_use]
+pub fn reverted(earlier: &Bytes, present: &Bytes) -> Option<Bytes> {
+    let earlier = Stored::read(earlier).ok()?;
+    let present = Stored::read(present).ok()?;
+    let was = Object::of(&earlier)?;
+    let is = Object::of(&present)?;
+    let mut object = earlier.object.clone();
+    let generation = was.generation.max(is.generation);
+    if generation > 0 {
+        let next = Content::Number(generation.checked_add(1)?);
+        let metadata = object.child(METADATA)?.with(GENERATION, &next)?;
+        object = object.with(METADATA, &Content::Document(metadata))?;
+    }
+    let has_same_form = was.api_version == is.api_version
+        && std::mem::discriminant(&object) == std::mem::discriminant(&present.object);
+    if let Some(status) = present.object.child(STATUS)
+        && has_same_form
+        && is.has_status(&object)
+    {
+        object = object.with(STATUS, &Content::Document(status))?;
+    }
+    earlier.with(object)
+}
+
+/// Whether two versions differ in more than their status, their generation and their managers.
+#[must_use]
+pub fn differs_in_intent(one: &Bytes, other: &Bytes) -> bool {
+    let intent = |value: &Bytes| {
+        let stored = Stored::read(value).ok()?;
+        let nothing = Content::Number(0);
+        let metadata = stored.object.child(METADATA)?.with(GENERATION, &nothing)?;
+        let metadata = metadata.with(Field(17, "managedFields"), &nothing)?;
+        let mut object = stored.object.with(METADATA, &Content::Document(metadata))?;
+        if Object::of(&stored)?.has_status(&object) {
+            object = object.with(STATUS, &nothing)?;
+        }
+        stored.with(object)
+    };
+    one != other && intent(one).zip(intent(other)).is_none_or(|(one, other)| one != other)
+}
+
+/// The Lease by which a component of Kubernetes elects its leader.
+pub struct LeaderLease {
+    /// Empty if it is free.
+    pub holder: String,
+    /// How long it holds without a renewal.
+    pub duration: Duration,
+    /// Unit: seconds since 1970.
+    pub renewed_at: u64,
+    stored: Stored,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct LeaseSpec {
+    #[prost(string, tag = "1")]
+    holder_identity: String,
+    #[prost(uint32, tag = "2")]
+    lease_duration_seconds: u32,
+    #[prost(message, optional, tag = "4")]
+    renew_time: Option<Time>,
+}
+
+impl LeaderLease {
+    /// `None`: it is no Lease that can be read.
+    #[must_use]
+    pub fn read(value: &Bytes) -> Option<Self> {
+        let stored = Stored::read(value).ok()?;
+        Object::of(&stored).filter(|object| object.kind == "Lease")?;
+        let spec: LeaseSpec = stored.object.child(SPEC)?.read()?;
+        Some(Self {
+            holder: spec.holder_identity,
+            duration: Duration::from_secs(spec.lease_duration_seconds.into()),
+            renewed_at: spec.renew_time?.seconds(),
+            stored,
+        })
+    }
+
+    /// Its value with another holder and duration, renewed at a time since 1970.
+    #[must_use]
+    pub fn held_by(&self, holder: &str, duration: Duration, now: Duration) -> Option<Bytes> {
+        let seconds = Content::Number(duration.as_secs().cast_signed());
+        let spec = self.stored.object.child(SPEC)?;
+        let spec = spec.with(Field(1, "holderIdentity"), &Content::Text(holder))?;
+        let spec = spec.with(Field(2, "leaseDurationSeconds"), &seconds)?;
+        let spec = spec.with(Field(4, "renewTime"), &Content::Time(now))?;
+        self.stored.with(self.stored.object.with(SPEC, &Content::Document(spec))?)
+    }
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default)]
+struct RangeAllocation {
+    #[prost(string, tag = "2")]
+    range: String,
+}
+
+/// kube-apiserver's allocation of node ports, with these marked as taken. It is a number in big-endian order, whose
+/// lowest bit stands for the first port of its range. `None`: it cannot be read.
+#[must_use]
+pub fn with_node_ports(allocation: &Bytes, ports: &[u16]) -> Option<Bytes> {
+    const DATA: Field = Field(3, "data");
+    let stored = Stored::read(allocation).ok()?;
+    let range = stored.object.read::<RangeAllocation>()?.range;
+    let (first, last) = range.split_once('-')?;
+    let range = first.parse::<u16>().ok()?..=last.parse().ok()?;
+    let mut bits = match stored.object.child(DATA) {
+        Some(_) => stored.object.binary(DATA)?,
+        None => Vec::new(),
+    };
+    bits.reverse();
+    for port in ports.iter().filter(|port| range.contains(port)) {
+        let bit = usize::from(port - range.start());
+        bits.resize(bits.len().max(bit / 8 + 1), 0);
+        bits[bit / 8] |= 1 << (bit % 8);
+    }
+    bits.reverse();
+    stored.with(stored.object.with(DATA, &Content::Bytes(&bits))?)
+}

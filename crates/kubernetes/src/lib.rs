@@ -1,0 +1,26 @@
+//! How kube-apiserver stores its objects. Only commands and restores use this; a member treats all values as bytes.
+//! It has no schemas: the few numbers of fields are those of the `generated.proto` files of Kubernetes.
+//!
+//! Each module uses only those above it in this list:
+//!
+//! - `document`: reads and replaces single fields of protobuf and JSON, and leaves all other bytes alone.
+//! - `stored`: the encodings of a value.
+//! - `resources`: the names of resources in keys and in kubectl.
+//! - `key`: the parts of a key.
+//! - `object`: the fields of an object that an undo needs.
+//! - `fields`: all fields of an object, as lines for a diff.
+//! - `edit`: the three kinds of values that an undo makes itself.
+
+mod document;
+mod edit;
+mod fields;
+mod key;
+mod object;
+mod resources;
+mod stored;
+
+pub use edit::{LeaderLease, differs_in_intent, reverted, with_node_ports};
+pub use fields::{EMPTY, fields};
+pub use key::ObjectKey;
+pub use object::{Address, Object, Owner, Value};
+pub use resources::{DEFINITIONS, Resource, Resources};
