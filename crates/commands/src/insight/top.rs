@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use super::writers::{self, Written, most_written};
 use super::{fetch, print, text, wants_json};
-use crate::ctl::Failure;
 use crate::ctl::settings::Settings;
+use crate::ctl::{Failure, FailureKind};
 use crate::tools::out;
 
 const REFRESH: Duration = Duration::from_secs(2);
@@ -50,7 +50,14 @@ impl Screen {
                 written.map_err(|error| Failure::error(format!("{endpoints}: {error}")))?;
             return Ok(Self { report: None, most_written: written });
         }
-        let (report, _) = fetch(settings, client, &endpoints, false).await?;
+        let (report, _) = fetch(settings, client, &endpoints, false).await.map_err(|failure| {
+            match failure.kind {
+                FailureKind::NotKelson => {
+                    Failure::error(format!("{}. `kelson top writes` works there", failure.text))
+                }
+                _ => failure,
+            }
+        })?;
         // The report tells why they are missing: there is no leader, or the user may not read all keys.
         let written = match shows_writes(view) {
             true => most_written(client, Some(Instant::now() + LEADER_WITHIN), rows)

@@ -91,6 +91,7 @@ impl Pause {
         if !self.is_needed(live)? {
             return Ok(());
         }
+        self.await_other_undo(live)?;
         let before = self.write(live, true)?;
         // The leader gives up after its renew deadline, which is below the duration, and one more attempt.
         let wait = match before.holder.is_empty() {
@@ -104,7 +105,27 @@ impl Pause {
         let until = Instant::now() + wait;
         while let Some(left) = until.checked_duration_since(Instant::now()) {
             std::thread::sleep(left.min(RENEW_EVERY));
-            self.keep(live)?;
+            self.keep(live).map_err(|error| format!("{error}; repeat the command"))?;
+        }
+        Ok(())
+    }
+
+    /// Returns when no other undo holds the Lease, or when that has stopped renewing it, as a killed one does.
+    fn await_other_undo(&self, live: &Live<'_>) -> Result<(), String> {
+        let mut seen: Option<(i64, Instant)> = None;
+        while let Some((Some(lease), revision)) = self.read(live)?
+            && lease.holder.starts_with(HOLDER)
+        {
+            if seen.is_none() {
+                eprintln!(
+                    "waiting for another undo, which holds the Lease of kube-controller-manager"
+                );
+            }
+            seen.take_if(|(last, _)| *last != revision);
+            if seen.get_or_insert((revision, Instant::now())).1.elapsed() > 3 * RENEW_EVERY {
+                break;
+            }
+            std::thread::sleep(RENEW_EVERY / 10);
         }
         Ok(())
     }

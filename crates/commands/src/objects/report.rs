@@ -72,6 +72,13 @@ pub(super) fn print_counts(plan: &Plan<'_>, request: &Request<'_>) {
     let verb = if request.is_dry { "would restore" } else { "restored" };
     let noun = if request.speaks_of_keys { "keys" } else { "objects" };
     out(&format!("{verb} {} of {} {noun}\n", kinds.values().sum::<usize>(), plan.fates.len()));
+    let replaced = plan.writes().filter(|it| *it.1 == Fate::Replacing).map(|it| it.0);
+    for claim in replaced.filter(|id| snapshot.resource(*id).0 == "persistentvolumeclaims") {
+        let title = snapshot.title(claim, request);
+        out(&format!(
+            "a running pod keeps the volume that it has mounted: delete those that use {title}\n"
+        ));
+    }
     others.iter().for_each(|(remark, count)| out(&format!("{count} {remark}\n")));
 }
 
@@ -120,8 +127,8 @@ pub(super) fn problems(plan: &Plan<'_>, request: &Request<'_>, command: &str) ->
     }
     if !plan.lost_volumes.is_empty() {
         problems.push(format!(
-            "these claims will not find their data, which are in no backup:{}\nIf a disk still exists, give it a \
-             PersistentVolume of that name for this claim. For an empty one, delete the claim",
+            "these claims will not find their data, which are in no backup:{}\nIf the disk of a deleted volume still exists, \
+             undo persistentvolume/NAME too. For an empty one, delete the claim",
             listed(plan.lost_volumes.iter().map(|(id, loss)| format!("{}: {loss}", title(*id))).collect())
         ));
     }

@@ -68,6 +68,12 @@ impl Source {
         if !from.starts_with("s3://") && !Path::new(from).is_dir() {
             return Ok(Self::File(Some(from.into())));
         }
+        if Path::new(from).join("member").is_dir() {
+            return Err(format!(
+                "{from} is a data directory: name a snapshot, or etcd's file member/snap/db"
+            )
+            .into());
+        }
         let repository = backup::open_repository(from, matches, runtime)?;
         let target = backup::origin(matches);
         let catalog = match live {

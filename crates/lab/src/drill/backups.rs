@@ -76,7 +76,7 @@ pub(super) async fn deleted_namespace(stage: &mut Stage) -> Result<(), String> {
 
     stage.tell("Somebody runs `kubectl delete namespace shop`. Kubernetes marks it as terminating, and deletes its objects.");
     let mut marked = objects[0].clone();
-    marked.1["metadata"]["deletionTimestamp"] = "2027-01-01T00:00:00Z".into();
+    marked.1["metadata"]["deletionTimestamp"] = now().into();
     write(&[marked]).await?;
     for resource in ["pods", "replicasets", "deployments", "secrets"] {
         stage.kelson(&format!("del --prefix /registry/{resource}/shop/")).await?;
@@ -86,8 +86,8 @@ pub(super) async fn deleted_namespace(stage: &mut Stage) -> Result<(), String> {
     write(std::slice::from_ref(&later)).await?;
     objects.push(later);
     let mut lease = object("/registry/leases/kube-system/kube-controller-manager", "Lease", None);
-    let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    lease.1["spec"] = json!({"holderIdentity": "cp1", "leaseDurationSeconds": 1, "renewTime": now});
+    lease.1["spec"] =
+        json!({"holderIdentity": "cp1", "leaseDurationSeconds": 1, "renewTime": now()});
     write(&[lease]).await?;
 
     stage.tell("Ask what was deleted. Without --from, the store's own history of the last minutes answers.");
@@ -106,6 +106,10 @@ pub(super) async fn deleted_namespace(stage: &mut Stage) -> Result<(), String> {
         .iter()
         .find(is_missing)
         .map_or(Ok(()), |(key, _)| Err(format!("{key} is not as it was")))
+}
+
+fn now() -> String {
+    humantime::format_rfc3339_seconds(SystemTime::now()).to_string()
 }
 
 /// Its key stands for its UID.

@@ -325,6 +325,17 @@ fn nothing_is_written_unless_the_controllers_are_paused() {
 }
 
 #[test]
+fn a_second_undo_waits_for_the_first() {
+    let store = Store::start(&[]);
+    store.put("namespaces/blog", object("Namespace", "blog", None));
+    store.delete(&["namespaces/blog", "namespaces/shop"]);
+    store.lead("old", 0);
+    let mut first = store.begin_undo("ns/shop");
+    assert!(store.list(&["ns/blog"]).ok().contains("restored 1 of 1"));
+    assert!(first.wait().expect("ends").success() && !store.get("namespaces/shop").is_empty());
+}
+
+#[test]
 fn what_was_deleted_shortly_before_the_namespace_is_named_with_its_point() {
     let store = Store::start(&[]);
     store.put("secrets/shop/revoked", by(object("Secret", "revoked", None), "kubectl", 4000));
