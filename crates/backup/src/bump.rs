@@ -52,6 +52,9 @@ impl RevisionBump<'_> {
         {
             return Ok((raise, false));
         }
+        if let Some(given) = self.given.filter(|_| self.names.len() > 1) {
+            self.check_given(catalog, given, fresh)?;
+        }
         let begun = self.begun(catalog);
         let joins = begun.filter(|(listed, parent)| {
             (&parent.id, parent.revision, parent.entry) == (id, *revision, *entry)
@@ -100,8 +103,7 @@ impl RevisionBump<'_> {
         let Some(last) = last else { return Ok(None) };
         let done = catalog.restored.iter().filter(|other| other.fits(last));
         let done = BTreeSet::from_iter(done.map(|other| &other.member));
-        let again =
-            format!("To restore all members again, give each of them --bump-revision={fresh}");
+        let again = self.again(fresh);
         if last.point != own.point {
             if done.contains(&own.member) || own.time.since(last.time) > ABANDONED {
                 return Ok(None);
@@ -113,42 +115,93 @@ impl RevisionBump<'_> {
             ));
         }
         let raise = last.revision.abs_diff(self.origin.revision);
-        // Without a quorum of restored members, no client has seen a revision.
-        let may_have_served = done.contains(&own.member) && 2 * done.len() > self.names.len();
-        if may_have_served || catalog.restored.iter().any(|other| other.revision > last.revision) {
+        // The notes of the others may be in copies of the repository, so their absence proves nothing.
+        self.check_given(catalog, raise, fresh)?;
+        if catalog.restored.iter().any(|other| other.revision > last.revision) {
             return Err(format!(
-                "this cluster was restored to the same recovery point at {}, and may have served since. {again}. If \
-                 this member has never been started and the others stay, give it --bump-revision={raise}",
-                last.time
+                "another cluster was restored since the other members of this one. {again}. To join them all the \
+                 same, give this one --bump-revision={raise}"
             ));
         }
         Ok(Some(raise))
     }
 
-    /// Notes the restore in the repository, and returns the number to take. If the repository takes no file, that
-    /// follows the clock, which no earlier restore can have been ahead of.
+    /// Fails if this member has had a number before, or if others have it with another recovery point.
+    fn check_given(&self, catalog: &Catalog, given: u64, fresh: u64) -> Result<(), String> {
+        let own = RestoredMember::new(self.origin, given, self.name);
+        let again = self.again(fresh);
+        for other in catalog.restored.iter().filter(|other| other.cluster == own.cluster) {
+            if other.fits(&own) && other.member == own.member {
+                return Err(format!(
+                    "this member was restored to the same revisions at {}, and may have served since. {again}. If it \
+                     has never been started and the others stay, remove {} from the repository",
+                    other.time,
+                    other.file_name()
+                ));
+            }
+            if other.point != own.point && other.revision.abs_diff(own.revision) < REVISION_BUMP / 2
+            {
+                return Err(format!(
+                    "a member of this cluster was restored to another recovery point at {}, so \
+                     --bump-revision={given} would repeat some revisions. {again}",
+                    other.time
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// It names the revision, because an age and the latest point move.
+    fn again(&self, fresh: u64) -> String {
+        let revision = self.origin.revision;
+        format!(
+            "To restore all members again, give each --to-revision={revision} --bump-revision={fresh}"
+        )
+    }
+
+    /// Notes the restore in the repository, and returns the number to take. `catalog` is the one that it was chosen by.
+    /// If the repository takes no file, a rehearsal of one member follows the clock, which repeats no revision either.
     ///
     /// # Errors
-    /// The repository takes no file, and other members need the same number.
-    pub fn note(&self, repository: &Repository, raise: u64) -> Result<u64, String> {
+    /// The repository takes no file, or another member has meanwhile been restored in a way that does not fit.
+    pub fn note(
+        &self,
+        repository: &Repository,
+        catalog: &Catalog,
+        raise: u64,
+        is_rehearsal: bool,
+    ) -> Result<u64, String> {
+        let backend = repository.backend();
         let own = RestoredMember::new(self.origin, raise, self.name);
         let content = serde_json::json!({"member": self.name, "origin": Parent { raise, ..self.origin.clone() }});
-        let Err(error) =
-            repository.backend().write(&own.file_name(), content.to_string().as_bytes())
-        else {
-            return Ok(raise);
-        };
-        let clock = UtcTime::now().seconds().saturating_mul(REVISIONS_PER_SECOND);
-        let by_clock =
-            raise.saturating_add(clock.saturating_sub(self.origin.revision.unsigned_abs()));
-        match self.given {
-            Some(given) => Ok(given),
-            None if self.names.len() == 1 => Ok(by_clock),
-            None => Err(format!(
-                "{error}. Without a note there, a later restore could repeat the revisions of this one: allow it, or \
-                 give each member --bump-revision={by_clock}"
-            )),
+        if let Err(error) = backend.write(&own.file_name(), content.to_string().as_bytes()) {
+            let clock = UtcTime::now().seconds().saturating_mul(REVISIONS_PER_SECOND);
+            let by_clock =
+                raise.saturating_add(clock.saturating_sub(self.origin.revision.unsigned_abs()));
+            return match self.given {
+                Some(given) => Ok(given),
+                None if is_rehearsal && self.names.len() == 1 => Ok(by_clock),
+                None => Err(format!(
+                    "{error}. Without a note there, a later restore could repeat the revisions of this one: allow it, or \
+                     give each member --bump-revision={by_clock}, and any later restore a higher one"
+                )),
+            };
         }
+        // Of two members that are restored at once, the later one to write sees the note of the other.
+        let names = backend.stored_names().map_err(|error| error.to_string())?;
+        let mut noted = names.iter().filter_map(|(name, _)| RestoredMember::parse(name));
+        let is_rival = |other: RestoredMember| {
+            other.cluster == own.cluster && !other.fits(&own) && !catalog.restored.contains(&other)
+        };
+        if self.names.len() > 1 && noted.any(is_rival) {
+            return Err(format!(
+                "another member of this cluster has just been restored to another recovery point or revision: restore \
+                 all members again, each with --to-revision={} --bump-revision={}",
+                self.origin.revision,
+                raise.saturating_add(REVISION_BUMP)
+            ));
+        }
+        Ok(raise)
     }
 
     /// The last restore of this cluster, if only some of its members have started since.
@@ -167,7 +220,7 @@ mod tests {
     use super::*;
     use crate::record::Record;
     use crate::record::tests::record;
-    use crate::repository::tests::backup;
+    use crate::repository::tests::{at, backup};
 
     /// Restores members of a cluster of three, each to a revision.
     fn raises(steps: &[(&str, i64, Option<u64>)]) -> Vec<Result<u64, String>> {
@@ -185,11 +238,8 @@ mod tests {
 
     #[test]
     fn the_members_of_a_restore_agree_and_the_next_restore_passes_them() {
-        let steps = [("m1", 9), ("m1", 9), ("m2", 9), ("m3", 9), ("m3", 5), ("m1", 5), ("m2", 5)];
-        assert_eq!(
-            raises(&steps.map(|(name, at)| (name, at, None))),
-            [1, 1, 1, 1, 2, 2, 2].map(Ok)
-        );
+        let steps = [("m1", 9), ("m2", 9), ("m3", 9), ("m3", 5), ("m1", 5), ("m2", 5)];
+        assert_eq!(raises(&steps.map(|(name, at)| (name, at, None))), [1, 1, 1, 2, 2, 2].map(Ok));
     }
 
     #[test]
@@ -204,12 +254,46 @@ mod tests {
             ("m2", 9, second),
             ("m1", 9, second),
             ("m3", 5, second),
+            ("m3", 12, second),
         ]);
         let refusal = |at: usize| said[at].as_ref().expect_err("a refusal");
         assert!(refusal(1).contains("another recovery point"), "{said:?}");
-        assert!(refusal(3).contains("each of them --bump-revision=2000000000"), "{said:?}");
-        assert_eq!(said[4..7], [Ok(1), Ok(2), Ok(2)]);
+        assert!(refusal(3).contains("--to-revision=9 --bump-revision=2000000000"), "{said:?}");
+        assert!(refusal(4).contains("may have served since"), "{said:?}");
+        assert_eq!(said[5..7], [Ok(2), Ok(2)]);
+        assert!(refusal(8).contains("another recovery point"), "{said:?}");
         assert!(refusal(7).contains("would repeat some"), "{said:?}");
+    }
+
+    #[test]
+    fn of_members_that_are_restored_at_once_to_different_points_the_later_is_refused() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let repository = at(dir.path());
+        let catalog = Catalog::read(&repository).expect("reads");
+        let noted = [("m1", 9), ("m2", 9), ("m3", 12)].map(|(name, revision)| {
+            let origin = Parent { revision, ..Parent::default() };
+            let names = ["m1", "m2", "m3"].map(str::to_owned).into();
+            let bump = RevisionBump { origin: &origin, name, names, given: None };
+            bump.note(&repository, &catalog, REVISION_BUMP, false).is_ok()
+        });
+        assert_eq!(noted, [true, true, false]);
+    }
+
+    #[test]
+    fn without_a_note_only_a_rehearsal_goes_on_by_itself() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let repository = at(&dir.path().join("takes no file"));
+        let catalog = Catalog::new(Vec::new(), Vec::new());
+        let origin = Parent::default();
+        let bump = RevisionBump {
+            origin: &origin,
+            name: "m",
+            names: ["m".to_owned()].into(),
+            given: None,
+        };
+        let note = |is_rehearsal| bump.note(&repository, &catalog, REVISION_BUMP, is_rehearsal);
+        assert!(note(true).is_ok_and(|raise| raise > 1000 * REVISION_BUMP));
+        assert!(note(false).is_err_and(|error| error.contains("--bump-revision=")));
     }
 
     /// A restore by format version 1 names no parent, but keeps the id of the cluster.

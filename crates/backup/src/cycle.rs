@@ -29,6 +29,8 @@ pub struct BackupCycle<'a> {
     pub member: &'a Member<'a>,
     /// Which backups stay by the flags of this member.
     pub keep: Keep,
+    /// Whether its flags ask for a change log.
+    pub saves_changes: bool,
     /// The flags of this member count from now on, also if the repository has noted stronger ones.
     pub lowers_protection: bool,
     /// Up to which position changes are saved, or from which on they will be; `None` if none are.
@@ -66,7 +68,7 @@ impl BackupCycle<'_> {
             true => Protection::default(),
             false => Protection::of(&catalog, &timeline, &self.member.cluster.id),
         };
-        protection.check(self.folder.backend())?;
+        protection.check(self.folder.backend(), self.saves_changes)?;
         let keep = protection.keep(self.keep);
         let is_cut_off = |catalog: &Catalog| {
             newest(catalog, &timeline, true)
@@ -128,20 +130,22 @@ impl BackupCycle<'_> {
     }
 
     /// Adds new members to the newest record. They find their timeline by it, also once all others are gone.
-    /// It also gets a retention that was raised.
+    /// It also gets a protection that was raised.
     fn update(&self, record: &Record, notes: &Notes, keep: Keep) -> Result<(), BackupError> {
         let joined = |known: &[String], present: &[String]| -> Vec<String> {
             known.iter().chain(present.iter().filter(|one| !known.contains(one))).cloned().collect()
         };
         let data_dirs = joined(&record.data_dirs, &self.member.cluster.data_dirs);
         let members = joined(&notes.members, &self.member.cluster.members);
-        if data_dirs == record.data_dirs && members == notes.members && notes.keep == Some(keep) {
+        let raised = Notes { members, ..self.protected(notes, keep) };
+        if data_dirs == record.data_dirs && raised == *notes {
             return Ok(());
         }
-        self.folder.write_record(
-            &Record { data_dirs, ..record.clone() },
-            Some(&Notes { members, keep: Some(keep), ..notes.clone() }),
-        )
+        self.folder.write_record(&Record { data_dirs, ..record.clone() }, Some(&raised))
+    }
+
+    fn protected(&self, notes: &Notes, keep: Keep) -> Notes {
+        Notes { keep: Some(keep), has_change_log: self.saves_changes, ..notes.clone() }
     }
 
     fn remove_old(
@@ -176,15 +180,21 @@ impl BackupCycle<'_> {
             && backup.found.problem.is_none()
             && self.is_enough(catalog, backup)
         {
-            match self.verify(record, &Notes { keep: Some(keep), ..notes.clone() }, after) {
+            match self.verify(record, &self.protected(notes, keep), after) {
                 Err(error) if error.is_lasting() => {}
                 tried => return tried,
             }
         }
         let number = last.map_or(0, |(.., notes)| notes.number + 1);
         let now = now().map_err(BackupError::State)?;
-        let (record, notes) =
-            save(self.folder, reader, cluster, (timeline, number, now), keep, after)?;
+        let (record, notes) = save(
+            self.folder,
+            reader,
+            cluster,
+            (timeline, number, now),
+            (keep, self.saves_changes),
+            after,
+        )?;
         self.verify(&record, &notes, after)
     }
 

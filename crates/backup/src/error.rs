@@ -35,12 +35,11 @@ pub enum BackupError {
         /// The last revision that was saved.
         after: i64,
     },
-    /// This member would write plain text among encrypted backups.
+    /// The flags of this member protect less than the repository has noted.
     #[error(
-        "the backups of this cluster are encrypted, but this member has no --backup-key-file: give it one, or end the \
-         encryption with `kelson backup now --lower-protection`"
+        "the cluster {0}: change that or, if it is meant, run `kelson backup now --lower-protection`"
     )]
-    NoKeyFile,
+    Weaker(&'static str),
     /// The file is not what was saved.
     #[error("{} is damaged: {reason}", path.display())]
     Damaged {

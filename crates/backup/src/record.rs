@@ -72,6 +72,9 @@ pub struct Notes {
     /// The retention of its cluster. Earlier versions do not note it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<crate::keep::Keep>,
+    /// Whether its cluster saves the changes between the backups. Versions before 0.4.0 do not note it.
+    #[serde(default)]
+    pub has_change_log: bool,
 }
 
 /// What the names of a backup's files begin with.

@@ -25,7 +25,7 @@ pub(super) fn save(
     reader: &Reader,
     cluster: &Cluster,
     (timeline, number, now): (&Timeline, u64, UtcTime),
-    keep: Keep,
+    (keep, has_change_log): (Keep, bool),
     after: AfterBytes<'_>,
 ) -> Result<(Record, Notes), BackupError> {
     let (snapshot, hash, at) =
@@ -73,6 +73,7 @@ pub(super) fn save(
         keys: repository.backend().keys().map(Keys::prints).unwrap_or_default(),
         encrypted_size,
         keep: Some(keep),
+        has_change_log,
     };
     // The record comes first: whatever a crash leaves then names its cluster.
     repository.claim(&record, Some(&notes))?;

@@ -1,4 +1,4 @@
-//! Ends a command on SIGINT and SIGTERM, after its temporary files are removed: they hold users' data, often decrypted.
+//! Ends a command on SIGINT, SIGTERM and SIGHUP, after its temporary files are removed: they hold users' data, often decrypted.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -43,11 +43,19 @@ fn spawn_handler() -> io::Result<()> {
         let _context = runtime.enter();
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
     };
+    // `nohup` has asked to go on.
+    let ignored = procfs::process::Process::myself().and_then(|it| it.status()).map(|it| it.sigign);
+    let takes_hangup = ignored.is_ok_and(|mask| mask & 1 == 0);
+    let mut hangup = {
+        let _context = runtime.enter();
+        takes_hangup.then(|| signal(SignalKind::hangup())).transpose()?
+    };
     let wait = move || {
         let kind = runtime.block_on(async {
             tokio::select! {
                 _ = interrupt.recv() => SignalKind::interrupt(),
                 _ = terminate.recv() => SignalKind::terminate(),
+                Some(()) = async { hangup.as_mut()?.recv().await } => SignalKind::hangup(),
             }
         });
         // The lock keeps the command from ending first, with an error about its missing files.

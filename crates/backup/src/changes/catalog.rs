@@ -155,11 +155,20 @@ impl Catalog {
         Parent { id, revision, entry, known, ..Parent::default() }
     }
 
-    /// Whether a cluster of these members and this token has succeeded a timeline before.
+    /// Whether a member has the name and an address of one that the cluster had last, so that the two cannot both run.
+    /// `was_in_backup` says that of the restored backup of timeline `id`, since which the cluster may have moved.
     #[must_use]
-    pub fn has_moved_to(&self, id: &str, cluster: &str) -> bool {
-        let mut parents = self.relatives(id).filter_map(|it| it.history.as_ref()?.parent.as_ref());
-        parents.any(|parent| parent.cluster == cluster)
+    pub fn has_member_at(&self, id: &str, name: &str, url: &str, was_in_backup: bool) -> bool {
+        let later = Vec::from_iter(self.relatives(id).skip_while(|it| it.id != id).skip(1));
+        let parents = later.iter().filter_map(|it| it.history.as_ref()?.parent.as_ref());
+        if let Some(moved) = parents.map(|parent| &parent.cluster).rfind(|it| !it.is_empty()) {
+            let members = format!(",{moved}");
+            return [',', ' '].iter().any(|end| members.contains(&format!(",{name}={url}{end}")));
+        }
+        let last = later.last().map_or(id, |listed| &listed.id);
+        let newest = self.backups_of(last).max_by_key(|backup| backup.order());
+        let notes = newest.and_then(|backup| backup.notes.as_ref());
+        was_in_backup && notes.is_none_or(|notes| notes.members.iter().any(|it| it == name))
     }
 
     /// The files of timelines that no record names.

@@ -1,4 +1,4 @@
-//! Encryption and retention belong to the cluster. Its newest backup notes them, and they hold for each member that
+//! Encryption, retention and the change log belong to the cluster. Its newest backup notes them, and they hold for each member that
 //! saves later, whatever its own flags say.
 
 use super::catalog::{Catalog, ListedTimeline};
@@ -12,6 +12,7 @@ use crate::timeline::Timeline;
 #[derive(Default)]
 pub(crate) struct Protection {
     is_encrypted: bool,
+    has_change_log: bool,
     keep: Option<Keep>,
 }
 
@@ -29,6 +30,7 @@ impl Protection {
                 .notes
                 .as_ref()
                 .map_or(backup.is_encrypted, |it| !it.keys.is_empty()),
+            has_change_log: backup.notes.as_ref().is_some_and(|notes| notes.has_change_log),
             keep: backup.notes.as_ref().and_then(|notes| notes.keep),
         };
         if let Some(own) = newest(&timeline.id) {
@@ -43,17 +45,24 @@ impl Protection {
     fn or(self, other: Self) -> Self {
         Self {
             is_encrypted: self.is_encrypted || other.is_encrypted,
+            has_change_log: self.has_change_log || other.has_change_log,
             keep: self.keep.into_iter().chain(other.keep).reduce(Keep::or),
         }
     }
 
-    /// Fails if a backend would write plain text among encrypted backups.
-    pub(crate) fn check(&self, backend: &Backend) -> Result<(), BackupError> {
+    /// Fails if a member would write plain text among encrypted backups, or end the change log.
+    pub(crate) fn check(&self, backend: &Backend, saves_changes: bool) -> Result<(), BackupError> {
         if self.is_encrypted && backend.keys().is_none() {
-            Err(BackupError::NoKeyFile)
-        } else {
-            Ok(())
+            return Err(BackupError::Weaker(
+                "encrypts its backups, but this member has no --backup-key-file",
+            ));
         }
+        if self.has_change_log && !saves_changes {
+            return Err(BackupError::Weaker(
+                "has a change log, but this member has --backup-lag=0s",
+            ));
+        }
+        Ok(())
     }
 
     /// The retention for a member with these flags. The step follows from its schedule.

@@ -70,7 +70,7 @@ impl Shipper {
         let reader = member.reader.clone();
         let catalog = Catalog::read(repository)?;
         let timeline = member.timeline(repository, &catalog)?;
-        Protection::of(&catalog, &timeline, &member.cluster.id).check(&backend)?;
+        Protection::of(&catalog, &timeline, &member.cluster.id).check(&backend, true)?;
         let timeline = timeline.id;
         let start = match fit(&backend, &catalog, &timeline, &reader, member.lineage)? {
             Fit::Continues(start) => *start,

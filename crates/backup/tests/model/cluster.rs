@@ -261,6 +261,7 @@ impl Cluster {
             folder: repository,
             member,
             keep,
+            saves_changes: true,
             lowers_protection: false,
             saved,
             work_dir,

@@ -505,7 +505,7 @@ impl World {
         let names = BTreeSet::from(["m".to_owned()]);
         let bump = RevisionBump { origin: &origin, name: "m", names, given: None };
         let raise = bump.choose(&catalog).expect("one member needs no question").0;
-        origin.raise = bump.note(&repository, raise).expect("it is noted");
+        origin.raise = bump.note(&repository, &catalog, raise, !is_successor).expect("it is noted");
         origin.known.retain(|_| is_successor);
         let disk = Disk::restore(&snapshot, self.new_dir(), origin.raise);
         origin.write(&disk.dir).expect("writes");

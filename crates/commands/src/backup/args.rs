@@ -87,7 +87,7 @@ pub(super) fn command() -> Command {
                 .about("Lets the cluster make and verify a backup, and waits for it.")
                 .arg(switch(
                     "lower-protection",
-                    "let the members' flags end the encryption, or shorten the retention, that the repository has noted",
+                    "let the members' flags weaken the encryption, retention or change log that the repository has noted",
                 ))
                 .args(connection_flags()),
         )

@@ -93,6 +93,10 @@ fn refuse_other_cluster(
     let is_own =
         *saved == live || catalog.successors(&plan.point.history).any(|it| it.cluster_id == live);
     let doubt = match is_own {
+        false if matches.contains_id("cluster-id") => {
+            eprintln!("copying keys of cluster {saved} into cluster {live}");
+            return Ok(());
+        }
         _ if matches.contains_id("cluster-id") => return Ok(()),
         // Clusters with the same flags have the same id.
         true if now.revision >= plan.point.revision => return Ok(()),
@@ -266,6 +270,16 @@ pub(crate) fn wait_until_saved(
                 && catalog.successors(&last.id).next().is_none()
         });
         let Some(own) = running else { return Ok(catalog) };
+        let is_latest = matches.try_get_one("latest").is_ok_and(|it| it == Some(&true));
+        let last_saved = own.end.revision;
+        if is_latest && last_saved < revision && Instant::now() + Duration::from_secs(1) >= deadline
+        {
+            return Err(format!(
+                "the cluster has revision {revision}, but its later values are not saved: `kelson doctor` tells why. \
+                 For the last saved ones, take --to-revision {last_saved}"
+            )
+            .into());
+        }
         // A full backup may be ahead of the changes, and does not tell what happened before it.
         let last = catalog.files_of(&own.id).map(|file| (file.to.revision, file.time)).max();
         let (saved, since) = last.unwrap_or((own.begin.revision, own.begin.time));

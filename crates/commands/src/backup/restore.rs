@@ -5,6 +5,7 @@ use std::path::Path;
 
 use clap::ArgMatches;
 use kelson_api::etcdserverpb::Member;
+use kelson_backup::changes::Catalog;
 use kelson_backup::{Parent, Record, Repository, RevisionBump};
 use kelson_config::Url;
 use kelson_raft::{Restore, RestoreError};
@@ -65,13 +66,14 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
         Ok(path)
     };
     let mut former_members = Vec::new();
-    let mut is_successor =
-        matches.get_flag("successor") || catalog.has_moved_to(&origin.id, &origin.cluster);
+    let mut is_successor = matches.get_flag("successor");
     let mut raised = None;
     let raise = |dir: &Path, database: &Database| {
         former_members = database.metadata()?.members;
-        is_successor |= former_members.iter().any(|member| takes_place_of(&request, member));
-        let noted = chosen.map(|(raise, _)| bump.note(repository, raise)).transpose();
+        is_successor |= takes_place(&request, &catalog, &origin.id, &former_members);
+        let noted = chosen
+            .map(|(raise, _)| bump.note(repository, &catalog, raise, !is_successor))
+            .transpose();
         raised = noted.map_err(RestoreError::Unpack)?;
         let known = if is_successor { origin.known.clone() } else { Vec::new() };
         let own = Parent { raise: raised.unwrap_or(0), known, ..origin.clone() };
@@ -109,11 +111,14 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
     Ok(text)
 }
 
-/// Whether the new cluster has the name and an address of a member, so that the two cannot both run.
-fn takes_place_of(request: &Restore, former: &Member) -> bool {
-    let mut members = request.initial_cluster.iter();
-    members.any(|(name, urls)| {
-        *name == former.name && urls.iter().any(|url| former.peer_ur_ls.contains(url))
+/// Whether the new cluster has the name and an address of a member of the one whose timeline is restored.
+fn takes_place(request: &Restore, catalog: &Catalog, timeline: &str, former: &[Member]) -> bool {
+    request.initial_cluster.iter().any(|(name, urls)| {
+        urls.iter().any(|url| {
+            let was_in_backup =
+                former.iter().any(|it| it.name == *name && it.peer_ur_ls.contains(url));
+            catalog.has_member_at(timeline, name, url, was_in_backup)
+        })
     })
 }
 

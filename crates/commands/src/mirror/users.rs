@@ -90,6 +90,12 @@ pub(super) async fn compare(source: &MirrorClient, target: &MirrorClient) -> Res
         && there != here
         && !users_there.is_empty()
     {
+        if here > there {
+            return Err(format!(
+                "a password may differ: the target's auth revision {here} is ahead of the source's {there}, so nobody \
+                 may move yet. Restore a new snapshot into it, and run the mirror again"
+            ));
+        }
         format!(
             "a password may differ: the auth revision is {there} in the source and {here} in the target"
         )

@@ -270,7 +270,7 @@ impl Findings {
         }
         let Some(backups) = &state.backups else { return };
         if let Some(seconds) = backups.failing_seconds {
-            let effect = match backups.on_duty {
+            let effect = match backups.on_duty || !state.has_leader {
                 true => "Changes since then may be unsaved.",
                 false => "Another member makes them now.",
             };

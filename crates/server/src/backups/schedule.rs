@@ -348,6 +348,7 @@ impl Maker {
                 folder: repository,
                 member,
                 keep,
+                saves_changes: !self.schedule.lag.is_zero(),
                 lowers_protection,
                 saved,
                 work_dir,

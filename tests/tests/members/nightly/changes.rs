@@ -195,11 +195,11 @@ fn restore_two_members(repo: &Path, to: &Path, point: &str) {
     let command = command.expect("a command for the other member");
     let other = command.replace(&dir, &to.join("second").display().to_string());
     let binary = kelson_binary().display().to_string();
-    run(Path::new("sh"), ["-c", &format!("{binary} backup {other}")]).ok();
     let digest = other.split("--sha256=").nth(1).and_then(|rest| rest.get(..64)).expect("a digest");
-    let other = other.replace(digest, &"0".repeat(64)).replace("second", "third");
-    let refused = run(Path::new("sh"), ["-c", &format!("{binary} backup {other}")]).failure(1);
-    assert!(refused.contains("restore all members again"), "{refused}");
+    let wrong = other.replace(digest, &"0".repeat(64)).replace("second", "third");
+    let refused = run(Path::new("sh"), ["-c", &format!("{binary} backup {wrong}")]).failure(1);
+    assert!(refused.contains("the state has the SHA-256"), "{refused}");
+    run(Path::new("sh"), ["-c", &format!("{binary} backup {other}")]).ok();
 }
 
 /// Fails unless a restored member has the state of a recovery point.

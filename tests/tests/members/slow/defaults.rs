@@ -15,7 +15,7 @@ use kelson_tests::tools::{assert_contains, files_below, kelson, kelson_at, run, 
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::nightly::backup::{KEYS, put_large};
-use crate::nightly::changes::{backup, has_backup, has_file, put, saved};
+use crate::nightly::changes::{backup, has_backup, has_file, named, put, saved};
 use crate::slow::restores::finds;
 use crate::slow::timelines::{ctl, hourly};
 
@@ -85,6 +85,13 @@ fn protection_holds_until_it_is_lowered() {
     ["put key y", "backup now"].iter().for_each(|line| drop(ctl(&server, line)));
     assert_eq!([ending_with(repo, ".zst.age"), ending_with(repo, ".zst")], [0, 1]);
     has_file(repo, "-until-4-");
+
+    server.flags.push("--backup-lag=0s".to_owned());
+    server.restart();
+    assert_contains(kelson_at(&server.endpoint(), "backup now").failure(1), "has a change log");
+    ["backup now --lower-protection", "backup now"]
+        .iter()
+        .for_each(|line| drop(ctl(&server, line)));
 }
 
 #[tokio::test]
@@ -133,10 +140,24 @@ async fn only_a_restore_in_the_place_of_the_cluster_succeeds_it() {
             true => assert_contains(second.failure(1), "choose with --cluster"),
             false => assert_contains(second.err, format!("revision {last}. Leaves out 0")),
         }
+        // The retired machine is no longer one of the cluster that has moved.
+        if !is_rehearsal {
+            let moved = target.path().join("moved");
+            backup("restore", repo, &["--successor", &to("moved")]).ok();
+            let moved = Member::start_on(&kelson_binary(), &hourly(repo), moved);
+            eventually("a backup", || moved.log().contains("made and verified"));
+            let old = named(repo, 1);
+            let drill = backup("restore", repo, &[&old, &place[0], &place[1], &to("drill")]).ok();
+            assert_contains(drill, "this is a rehearsal");
+        }
         // The record of the successor is lost, and its other files still tell of it.
         if !is_rehearsal {
             drop(restored);
-            fs::write(has_file(repo, "-revision-1000000001.json"), "{").expect("damages it");
+            let records = files_below(repo).into_iter().filter(|it| {
+                it.to_string_lossy().contains("-revision-")
+                    && it.extension().is_some_and(|it| it == "json")
+            });
+            fs::write(records.max().expect("a record"), "{").expect("damages it");
             assert_contains(
                 backup("restore", repo, &[&to("third")]).failure(1),
                 "may have later changes",
