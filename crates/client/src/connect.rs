@@ -301,7 +301,7 @@ impl Connector {
         };
         let name = ServerName::try_from(name.to_owned())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let mut config = self.tls()?.current();
+        let mut config = self.tls()?.current().await;
         if protocol == Protocol::Http1 {
             Arc::make_mut(&mut config).alpn_protocols.clear();
         }

@@ -60,12 +60,7 @@ pub(super) const GATES: &[FeatureGate] = &[
         false,
         Some("remaining times of leases are always kept once they are checkpointed"),
     ),
-    gate(
-        "SetMemberLocalAddr",
-        FeatureStage::Alpha,
-        false,
-        Some("peer connections leave from the address that the system picks"),
-    ),
+    gate("SetMemberLocalAddr", FeatureStage::Alpha, false, None),
     gate("FastLeaseKeepAlive", FeatureStage::Beta, true, None),
     gate(
         "PriorityRequest",

@@ -1,20 +1,22 @@
 //! Opens byte streams to members by URL: TCP or Unix socket, with TLS if the URL says so.
 
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use kelson_config::{Config, TlsSettings, Url};
-use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tokio::sync::OnceCell;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio_rustls::TlsConnector;
 
 use crate::tls::{ClientTls, TlsError};
 
-/// Longest wait for a connection to one address.
+/// Longest wait for a connection, unless the election timeout is longer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Longest TLS handshake.
@@ -38,7 +40,9 @@ struct DialSettings {
     config: Config,
     settings: TlsSettings,
     /// `None` until the first TLS connection, unless [`Dialer::new`] has already read the files.
-    client_tls: Mutex<Option<Arc<ClientTls>>>,
+    client_tls: OnceCell<ClientTls>,
+    /// The address from which connections leave; `None` = the system chooses.
+    source: Option<IpAddr>,
 }
 
 impl Dialer {
@@ -47,14 +51,29 @@ impl Dialer {
     /// # Errors
     /// A file cannot be read or used.
     pub fn new(config: &Config, settings: &TlsSettings) -> Result<Self, TlsError> {
+        Self::from_source(config, settings, None)
+    }
+
+    /// The same for the connections of a member to the others, which leave from [`source_address`].
+    ///
+    /// # Errors
+    /// As [`Dialer::new`].
+    pub fn of_member(config: &Config, settings: &TlsSettings) -> Result<Self, TlsError> {
+        Self::from_source(config, settings, source_address(config))
+    }
+
+    fn from_source(
+        config: &Config,
+        settings: &TlsSettings,
+        source: Option<IpAddr>,
+    ) -> Result<Self, TlsError> {
         let names_files = !settings.cert_file.is_empty() || !settings.trusted_ca_file.is_empty();
         let needs_tls = names_files && uses_peer_tls(config);
-        let client_tls =
-            needs_tls.then(|| ClientTls::new(settings, config).map(Arc::new)).transpose()?;
-        let client_tls = Mutex::new(client_tls);
+        let client_tls = needs_tls.then(|| ClientTls::new(settings, config)).transpose()?;
+        let client_tls = OnceCell::new_with(client_tls);
         let config = config.clone();
         let settings = settings.clone();
-        let shared = Arc::new(DialSettings { config, settings, client_tls });
+        let shared = Arc::new(DialSettings { config, settings, client_tls, source });
         Ok(Self { shared })
     }
 
@@ -73,7 +92,7 @@ impl Dialer {
             // A certificate cannot name the path of a socket.
             return self.encrypt(&url, "localhost", stream).await;
         }
-        let stream = connect(url.host(), url.port()).await?;
+        let stream = self.connect(url.host(), url.port()).await?;
         self.encrypt(&url, url.host(), stream).await
     }
 
@@ -88,20 +107,32 @@ impl Dialer {
         }
         let name = ServerName::try_from(name.to_owned())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let connector = TlsConnector::from(self.client_tls()?.current());
+        let connector = TlsConnector::from(self.client_tls().await?.current().await);
         Ok(Box::new(in_time(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await?))
     }
 
-    fn client_tls(&self) -> io::Result<Arc<ClientTls>> {
-        let mut client_tls = self.shared.client_tls.lock();
-        if let Some(client_tls) = &*client_tls {
-            return Ok(Arc::clone(client_tls));
-        }
-        let DialSettings { settings, config, .. } = &*self.shared;
-        let made = Arc::new(ClientTls::new(settings, config).map_err(io::Error::other)?);
-        *client_tls = Some(Arc::clone(&made));
-        Ok(made)
+    async fn client_tls(&self) -> io::Result<&ClientTls> {
+        let shared = Arc::clone(&self.shared);
+        let read = move || ClientTls::new(&shared.settings, &shared.config);
+        let reading = async { spawn_blocking(read).await?.map_err(io::Error::other) };
+        self.shared.client_tls.get_or_try_init(|| reading).await
     }
+
+    async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
+        let DialSettings { config, source, .. } = &*self.shared;
+        let addresses = tokio::net::lookup_host((host, port)).await?;
+        first_to_accept(addresses, *source, CONNECT_TIMEOUT.max(config.election())).await
+    }
+}
+
+/// With the feature gate `SetMemberLocalAddr`: the first advertised peer address that is neither loopback nor
+/// unspecified. As in etcd, names do not count.
+#[must_use]
+pub fn source_address(config: &Config) -> Option<IpAddr> {
+    let urls = config.initial_advertise_peer_urls.iter();
+    let mut addresses = urls.filter_map(|url| url.host().parse::<IpAddr>().ok());
+    let address = addresses.find(|address| !address.is_loopback() && !address.is_unspecified());
+    address.filter(|_| config.feature_gates.enabled("SetMemberLocalAddr"))
 }
 
 /// Whether a peer URL uses TLS. As in etcd, certificates are ignored if none does.
@@ -110,19 +141,19 @@ fn uses_peer_tls(config: &Config) -> bool {
     urls.clone().any(Url::is_tls) || config.initial_cluster.contains("https://")
 }
 
-/// Connects to the first address of a host that accepts.
-async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, format!("{host} has no address"));
-    for address in tokio::net::lookup_host((host, port)).await? {
-        match in_time(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(stream) => {
-                stream.set_nodelay(true)?;
-                let probes = TcpKeepalive::new().with_time(TCP_KEEPALIVE);
-                let probes = probes.with_interval(TCP_KEEPALIVE);
-                SockRef::from(&stream).set_tcp_keepalive(&probes)?;
-                return Ok(stream);
-            }
-            // A refusal shows that the process has ended, even if a later address has no route.
+/// Dials all addresses at once. A firewall that drops one family of them then costs no time.
+async fn first_to_accept(
+    addresses: impl Iterator<Item = SocketAddr>,
+    source: Option<IpAddr>,
+    limit: Duration,
+) -> io::Result<TcpStream> {
+    let mut dials =
+        JoinSet::from_iter(addresses.map(|to| in_time(limit, connect_from(source, to))));
+    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
+    while let Some(dialed) = dials.join_next().await {
+        match dialed? {
+            Ok(stream) => return Ok(stream),
+            // A refusal shows that the process has ended, even if another address has no route.
             Err(_) if failure.kind() == io::ErrorKind::ConnectionRefused => {}
             Err(error) => failure = error,
         }
@@ -130,6 +161,53 @@ async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     Err(failure)
 }
 
+async fn connect_from(source: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if let Some(source) = source {
+        socket.bind(SocketAddr::new(source, 0)).map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot call {address} from {source}: {error}"))
+        })?;
+    }
+    let stream = socket.connect(address).await?;
+    stream.set_nodelay(true)?;
+    let probes = TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE);
+    SockRef::from(&stream).set_tcp_keepalive(&probes)?;
+    Ok(stream)
+}
+
 async fn in_time<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_silent_address_delays_no_other_and_the_source_is_kept() {
+        let [silent, open] = [(); 2].map(|()| {
+            let socket = TcpSocket::new_v4().expect("a socket");
+            socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+            socket.listen(1).expect("it listens")
+        });
+        let addresses = [&silent, &open].map(|it| it.local_addr().expect("an address"));
+        // With a full queue, the kernel drops further attempts.
+        let fill = || std::net::TcpStream::connect_timeout(&addresses[0], CONNECT_TIMEOUT / 4);
+        let _queued = Vec::from_iter(std::iter::from_fn(|| fill().ok()));
+        let source = IpAddr::from([127, 0, 0, 9]);
+        let dialing = first_to_accept(addresses.into_iter(), Some(source), Duration::MAX);
+        let stream = in_time(30 * CONNECT_TIMEOUT, dialing).await.expect("a connection");
+        assert_eq!(stream.peer_addr().expect("an address"), addresses[1]);
+        assert_eq!(open.accept().await.expect("a caller").1.ip(), source);
+    }
+
+    #[test]
+    fn the_source_is_the_first_advertised_address_that_others_can_see() {
+        let urls = ["name", "127.0.0.1", "0.0.0.0", "[2001:db8::1]", "192.0.2.1"];
+        let urls = urls.map(|host| Url::parse(&format!("http://{host}:2380")).expect("a URL"));
+        let mut config = Config { initial_advertise_peer_urls: urls.into(), ..Config::default() };
+        assert_eq!(source_address(&config), None);
+        config.feature_gates.set("SetMemberLocalAddr", true).expect("a gate");
+        assert_eq!(source_address(&config), "2001:db8::1".parse().ok());
+    }
 }

@@ -7,6 +7,7 @@
 //! - `certs`: certificates.
 //! - `http`: plain HTTP requests.
 //! - `page`: orders for the library that injects faults into system calls.
+//! - `stall`: stalls single threads of a process.
 //! - `member`: one member as a process.
 //! - `cluster`: several members.
 //! - `proxy`: a TCP proxy that holds bytes back.
@@ -25,6 +26,7 @@ pub mod member;
 pub mod page;
 #[cfg(feature = "grpc")]
 pub mod proxy;
+pub mod stall;
 
 #[cfg(feature = "grpc")]
 pub use basics::eventually_async;

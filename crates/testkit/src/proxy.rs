@@ -72,9 +72,14 @@ impl Proxy {
         self.0.send_modify(|state| state.cuts += 1);
     }
 
+    /// Refuses all later connections. The present ones live on.
+    pub fn refuse(&self) {
+        self.1.abort();
+    }
+
     /// Closes the present connections, and refuses all later ones.
     pub fn remove(&self) {
-        self.1.abort();
+        self.refuse();
         self.cut();
     }
 

@@ -18,6 +18,8 @@ mod slow {
     mod recover;
     mod repair;
     pub(crate) mod restores;
+    mod repeats;
+    mod restores;
     mod space;
     pub(crate) mod timelines;
     mod undelete;

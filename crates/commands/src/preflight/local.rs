@@ -105,7 +105,7 @@ pub(super) fn certificates(config: &Config, answers: &mut Answers) -> Result<Dia
     let sides = || [&client, &peer].into_iter().filter(|side| !side.cert_file.is_empty());
     let load = || -> Result<Dialer, TlsError> {
         sides().try_for_each(|side| ServerTls::new(side, config).map(drop))?;
-        Dialer::new(config, &peer)
+        Dialer::of_member(config, &peer)
     };
     let fix = "Make the file readable for this user, or replace it with one in PEM form that Kelson takes.";
     let dialer = load().map_err(|error| answers.no("certificates", error, fix))?;

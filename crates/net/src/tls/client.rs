@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use kelson_config::{Config, TlsSettings};
-use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::CryptoProvider;
@@ -17,15 +16,11 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, Signa
 use super::chain::{CertificateUsage, verify_handshake};
 use super::san::names_of;
 use super::verify::{NameRules, Roots, read_roots, system_authorities};
-use super::{LoadedTls, TlsError, TlsParameters, read_pair, stamps};
+use super::{Reloading, TlsError, TlsParameters, read_pair};
 
-/// TLS settings of outgoing connections. They always match the current files.
+/// TLS settings of outgoing connections. They follow their files.
 #[derive(Debug)]
-pub struct ClientTls {
-    settings: TlsSettings,
-    parameters: TlsParameters,
-    loaded: Mutex<LoadedTls<ClientConfig>>,
-}
+pub struct ClientTls(Arc<Reloading<ClientConfig>>);
 
 impl ClientTls {
     /// Reads all files once, so that an invalid one prevents the start.
@@ -33,19 +28,12 @@ impl ClientTls {
     /// # Errors
     /// A file cannot be read or used.
     pub fn new(settings: &TlsSettings, config: &Config) -> Result<Self, TlsError> {
-        let parameters = TlsParameters::new(config);
-        let stamps = stamps(settings);
-        let client = read(settings, &parameters)?;
-        let loaded = Mutex::new(LoadedTls { stamps, config: Arc::new(client) });
-        Ok(Self { settings: settings.clone(), parameters, loaded })
+        Reloading::new(settings, config, read).map(Self)
     }
 
     /// Returns the settings for the next handshake. Changed files are read again.
-    ///
-    /// This may be called on an async worker: it reads at most a few small files.
-    #[must_use]
-    pub fn current(&self) -> Arc<ClientConfig> {
-        self.loaded.lock().refresh(&self.settings, || read(&self.settings, &self.parameters))
+    pub async fn current(&self) -> Arc<ClientConfig> {
+        self.0.current().await
     }
 }
 

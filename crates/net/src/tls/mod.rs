@@ -14,6 +14,7 @@ use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kelson_config::cipher_suites::{SUITES, WEAK_SUITES};
 use kelson_config::{Config, TlsSettings};
@@ -94,49 +95,9 @@ impl TlsParameters {
     }
 }
 
-/// TLS settings of one listener. They always match the current files.
+/// TLS settings of one listener. They follow their files.
 #[derive(Debug)]
-pub struct ServerTls {
-    settings: TlsSettings,
-    parameters: TlsParameters,
-    loaded: Mutex<LoadedTls<ServerConfig>>,
-}
-
-/// TLS settings, and the state of their files when they were read.
-#[derive(Debug)]
-struct LoadedTls<C> {
-    stamps: Vec<Option<FileStamp>>,
-    config: Arc<C>,
-}
-
-impl<C> LoadedTls<C> {
-    /// Returns the settings for the next handshake. If a file has changed, all are read again. If
-    /// that fails (a file is half written, or key and certificate do not match yet), the old
-    /// settings stay in use and the next handshake tries again.
-    fn refresh(
-        &mut self,
-        settings: &TlsSettings,
-        read: impl FnOnce() -> Result<C, TlsError>,
-    ) -> Arc<C> {
-        let stamps = stamps(settings);
-        if self.stamps != stamps {
-            match read() {
-                Ok(config) => {
-                    tracing::info!("cert-file" = settings.cert_file, "loaded changed TLS files");
-                    *self = LoadedTls { stamps, config: Arc::new(config) };
-                }
-                Err(error) => tracing::warn!(
-                    %error,
-                    "cannot load changed TLS files; the previous ones stay in use"
-                ),
-            }
-        }
-        Arc::clone(&self.config)
-    }
-}
-
-/// A hash of the contents of a file. Its size and date can stay the same when it is renewed.
-type FileStamp = u64;
+pub struct ServerTls(Arc<Reloading<ServerConfig>>);
 
 impl ServerTls {
     /// Reads all files once, so that an invalid one prevents the start.
@@ -144,19 +105,74 @@ impl ServerTls {
     /// # Errors
     /// A file cannot be read or used.
     pub fn new(settings: &TlsSettings, config: &Config) -> Result<Self, TlsError> {
-        let parameters = TlsParameters::new(config);
-        let stamps = stamps(settings);
-        let server = read(settings, &parameters)?;
-        let loaded = Mutex::new(LoadedTls { stamps, config: Arc::new(server) });
-        Ok(Self { settings: settings.clone(), parameters, loaded })
+        Reloading::new(settings, config, read).map(Self)
     }
 
     /// Returns the settings for the next handshake. Changed files are read again.
-    ///
-    /// This may be called on an async worker: it reads at most a few small files.
-    #[must_use]
-    pub fn current(&self) -> Arc<ServerConfig> {
-        self.loaded.lock().refresh(&self.settings, || read(&self.settings, &self.parameters))
+    pub async fn current(&self) -> Arc<ServerConfig> {
+        self.0.current().await
+    }
+}
+
+/// Longest wait of a handshake for the files. It then uses what they held before.
+const READ_TIME: Duration = Duration::from_millis(250);
+
+type Read<C> = fn(&TlsSettings, &TlsParameters) -> Result<C, TlsError>;
+
+/// A hash of the contents of a file. Its size and date can stay the same when it is renewed.
+type FileStamp = u64;
+
+/// TLS settings that are read again when their files change.
+#[derive(Debug)]
+struct Reloading<C> {
+    settings: TlsSettings,
+    parameters: TlsParameters,
+    read: Read<C>,
+    loaded: Mutex<Arc<C>>,
+    /// The files as they were loaded. Locked while they are read, so that a hung file system holds one
+    /// thread.
+    stamps: Arc<tokio::sync::Mutex<Vec<Option<FileStamp>>>>,
+}
+
+impl<C: Send + Sync + 'static> Reloading<C> {
+    fn new(settings: &TlsSettings, config: &Config, read: Read<C>) -> Result<Arc<Self>, TlsError> {
+        let parameters = TlsParameters::new(config);
+        let stamps = Arc::new(stamps(settings).into());
+        let loaded = Mutex::new(Arc::new(read(settings, &parameters)?));
+        Ok(Arc::new(Self { settings: settings.clone(), parameters, read, loaded, stamps }))
+    }
+
+    /// The calling thread opens no file, because it may be the one that answers heartbeats.
+    async fn current(self: &Arc<Self>) -> Arc<C> {
+        let refreshing = async {
+            let mut known = Arc::clone(&self.stamps).lock_owned().await;
+            let this = Arc::clone(self);
+            tokio::task::spawn_blocking(move || this.refresh(&mut known)).await
+        };
+        if tokio::time::timeout(READ_TIME, refreshing).await.is_err() {
+            tracing::debug!("the TLS files are slow to read; the previous ones stay in use");
+        }
+        Arc::clone(&self.loaded.lock())
+    }
+
+    /// If a file has changed, all are read again. If that fails (a file is half written, or key and
+    /// certificate do not match yet), the old settings stay in use and the next handshake tries again.
+    fn refresh(&self, known: &mut Vec<Option<FileStamp>>) {
+        let stamps = stamps(&self.settings);
+        if *known == stamps {
+            return;
+        }
+        match (self.read)(&self.settings, &self.parameters) {
+            Ok(config) => {
+                tracing::info!("cert-file" = self.settings.cert_file, "loaded changed TLS files");
+                *self.loaded.lock() = Arc::new(config);
+                *known = stamps;
+            }
+            Err(error) => tracing::warn!(
+                %error,
+                "cannot load changed TLS files; the previous ones stay in use"
+            ),
+        }
     }
 }
 
@@ -299,6 +315,29 @@ mod tests {
             stamps(&settings)
         });
         assert_ne!(old, new);
+    }
+
+    #[tokio::test]
+    async fn a_file_that_hangs_holds_neither_a_handshake_nor_its_thread() {
+        static HUNG: std::sync::Barrier = std::sync::Barrier::new(2);
+        let read: Read<Vec<u8>> = |settings, _| {
+            let bytes = read_file(&settings.cert_file)?;
+            if bytes == b"new" {
+                HUNG.wait();
+            }
+            Ok(bytes)
+        };
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let settings =
+            TlsSettings { cert_file: file.path().display().to_string(), ..TlsSettings::default() };
+        let tls = Reloading::new(&settings, &Config::default(), read).expect("it is read");
+        fs::write(&file, "new").expect("written");
+        for _ in 0..2 {
+            assert_eq!(*tls.current().await, b"");
+        }
+        HUNG.wait();
+        drop(tls.stamps.lock().await);
+        assert_eq!(*tls.current().await, b"new");
     }
 
     #[test]

@@ -165,7 +165,7 @@ impl NodeConfig {
         let election_timeout = self.election_timeout.as_millis() as u64;
         let config = Config {
             cluster_name: self.initial_cluster_token.clone(),
-            // The timeout of a heartbeat call. `heartbeats` decides when one is sent.
+            // After this time a heartbeat is sent a second way. `heartbeats` decides when one is due.
             heartbeat_interval: election_timeout * 9 / 20,
             // `campaign` decides when to ask for votes.
             election_timeout_min: election_timeout - 1,

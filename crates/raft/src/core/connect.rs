@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
+use http::uri::{Authority, Scheme};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -17,8 +18,8 @@ pub trait PeerIo: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerIo for T {}
 
-/// Connects to a peer URL, with TLS if the URL requires it. A connection attempt is abandoned after
-/// the election timeout.
+/// Connects to a peer URL, with TLS if the URL requires it. It limits the time of each step
+/// itself, because a lookup or a handshake may take longer than an election timeout.
 pub type PeerConnector =
     Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> + Send + Sync>;
 
@@ -46,9 +47,23 @@ pub fn channel_to(
     url: &str,
 ) -> BoxFuture<'static, Result<Channel, tonic::transport::Error>> {
     let connector = service(connect.clone(), url.to_owned());
-    Box::pin(async {
-        Endpoint::from_static("http://member").connect_with_connector(connector).await
-    })
+    let endpoint = endpoint_for(url);
+    Box::pin(async move { endpoint.connect_with_connector(connector).await })
+}
+
+/// The host and port that calls to a peer URL name, because a proxy may route by them.
+pub(crate) fn authority_of(url: &str) -> Authority {
+    let named = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
+    let authority = named.and_then(|named| named.trim_end_matches('/').parse().ok());
+    // The path of a socket is no host.
+    authority.unwrap_or_else(|| Authority::from_static("localhost"))
+}
+
+/// An endpoint whose calls name this peer URL. It needs a connector.
+pub(crate) fn endpoint_for(url: &str) -> Endpoint {
+    let scheme = if url.starts_with("https:") { Scheme::HTTPS } else { Scheme::HTTP };
+    let origin = Uri::builder().scheme(scheme).authority(authority_of(url)).path_and_query("/");
+    Endpoint::from_static("http://member").origin(origin.build().expect("it has all parts"))
 }
 
 /// A channel that connects with its first call. It is not generic, so that the HTTP/2 client is

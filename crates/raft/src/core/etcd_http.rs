@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use http::{HeaderMap, Method, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
@@ -13,7 +13,7 @@ use kelson_storage::etcd::parse_member;
 use tokio::task::JoinSet;
 use tonic::body::Body;
 
-use crate::core::connect::PeerIo;
+use crate::core::connect::{PeerIo, authority_of};
 
 /// Header with the id of the cluster, in hexadecimal.
 pub(crate) const CLUSTER_ID: &str = "x-etcd-cluster-id";
@@ -26,6 +26,7 @@ const ANSWER_BYTES_MAX: usize = 256 << 20;
 /// One connection. Dropping it closes the connection.
 pub(crate) struct Connection {
     requests: SendRequest<Body>,
+    host: HeaderValue,
     _task: JoinSet<()>,
 }
 
@@ -50,13 +51,15 @@ impl Answer {
 }
 
 impl Connection {
-    pub(crate) async fn open(stream: Box<dyn PeerIo>) -> io::Result<Self> {
+    /// `stream` leads to the peer URL `url`.
+    pub(crate) async fn open(stream: Box<dyn PeerIo>, url: &str) -> io::Result<Self> {
+        let host = authority_of(url).as_str().parse().map_err(io::Error::other)?;
         let (requests, running) =
             handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         let mut task = JoinSet::new();
         // An error reaches the request that it concerns.
         task.spawn(async move { drop(running.await) });
-        Ok(Self { requests, _task: task })
+        Ok(Self { requests, host, _task: task })
     }
 
     /// Whether the connection can take another request.
@@ -64,7 +67,11 @@ impl Connection {
         self.requests.ready().await.is_ok()
     }
 
-    pub(crate) async fn send(&mut self, request: Request<Body>) -> io::Result<Response<Incoming>> {
+    pub(crate) async fn send(
+        &mut self,
+        mut request: Request<Body>,
+    ) -> io::Result<Response<Incoming>> {
+        request.headers_mut().insert(header::HOST, self.host.clone());
         self.requests.send_request(request).await.map_err(io::Error::other)
     }
 
@@ -79,7 +86,7 @@ impl Connection {
 /// A request for one of etcd's paths, which consist of ASCII.
 pub(crate) fn request(method: Method, path: &str, body: Body) -> Request<Body> {
     let request = Request::builder().method(method).uri(path);
-    let request = request.header(header::HOST, "etcd").header(FROM_KELSON, "1");
+    let request = request.header(FROM_KELSON, "1");
     request.body(body).expect("the path and the headers are valid")
 }
 

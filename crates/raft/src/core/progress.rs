@@ -32,6 +32,8 @@ pub(crate) struct Progress {
     vote: VoteProgress,
     applied: ApplyProgress,
     contact: LeaderContact,
+    /// The longest recent round trip of a heartbeat, and when it has ended.
+    round_trip: Mutex<(Duration, Instant)>,
     shown: ShownStatus,
     pub(crate) failures: LeaderFailures,
     pub(crate) disk: DiskBacklog,
@@ -183,6 +185,7 @@ impl Progress {
                 new_term: Notify::new(),
             },
             contact: LeaderContact::default(),
+            round_trip: Mutex::new((Duration::ZERO, Instant::now())),
             shown: ShownStatus {
                 term: AtomicU64::new(voted_term),
                 is_learner: AtomicBool::new(false),
@@ -442,6 +445,23 @@ impl Progress {
         self.leading_term() != 0 || self.since_leader_contact().is_some_and(|since| since < time)
     }
 
+    /// Records the round trip of a heartbeat.
+    pub(crate) fn note_round_trip(&self, took: Duration) {
+        let mut longest = self.round_trip.lock();
+        let (known, at) = *longest;
+        // A member that is still as far away has answered again by then.
+        if took >= known || at.elapsed() > 2 * known {
+            *longest = (took, Instant::now());
+        }
+    }
+
+    /// The age of its last acknowledgment at which a leader has lost its quorum. The age counts from the
+    /// sending, and the next heartbeat leaves after the answer, so a sound leader reaches two round trips.
+    pub(crate) fn quorum_timeout(&self, election_timeout: Duration) -> Duration {
+        let (round_trip, _) = *self.round_trip.lock();
+        election_timeout + election_timeout.min(2 * round_trip)
+    }
+
     pub(crate) fn is_sole_voter(&self) -> bool {
         self.log.sole_voter.load(Ordering::Acquire)
     }
@@ -538,6 +558,16 @@ mod tests {
         let progress = Progress::new(MemberId(7), Term(3), at(2, 5), at(3, 90));
         progress.set_applied(at(4, 6));
         assert!(!progress.is_behind());
+    }
+
+    #[test]
+    fn a_quorum_lasts_for_two_round_trips_more_up_to_an_election_timeout() {
+        let progress = Progress::new(MemberId(7), Term(1), LogId::default(), LogId::default());
+        let second = Duration::from_secs(1);
+        for (round_trip, timeout) in [(0, 10), (3, 16), (1, 16), (9, 20)] {
+            progress.note_round_trip(round_trip * second);
+            assert_eq!(progress.quorum_timeout(10 * second), timeout * second);
+        }
     }
 
     #[test]

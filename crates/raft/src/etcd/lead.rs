@@ -9,8 +9,11 @@ use super::link::{EtcdLink, in_time};
 use super::member::Local;
 use super::message::{Kind, Message};
 use crate::core::etcd_entry::with_original;
+use crate::core::ids::Term;
 use crate::core::propose_error::ProposeError;
 use crate::requests::for_etcd::translated;
+use crate::requests::forward::{Binding, bind};
+use crate::requests::repeats::Unsettled;
 
 pub(super) async fn read_index(link: &EtcdLink, message: Message) {
     let local = &link.local;
@@ -35,7 +38,14 @@ pub(super) async fn propose(link: &EtcdLink, entry: RaftEntry) {
         loop {
             let leader = next_leader(local).await.map_err(text)?;
             if leader != local.identity.member_id {
-                match local.forwarder.forward_batch(leader, commands.0.clone(), None).await {
+                let term = Term(local.status.borrow().term);
+                let unsettled = local.forwarder.number_for(leader, term);
+                let batch = match unsettled {
+                    Some(_) => bind(Binding { term, is_repeat: false }, &commands.0),
+                    None => commands.0.clone(),
+                };
+                let number = unsettled.as_ref().map(Unsettled::number);
+                match local.forwarder.forward_batch(leader, batch, number).await {
                     Err(ProposeError::NotProposed(Error::NotLeader)) => {}
                     _ => return Ok(()),
                 }

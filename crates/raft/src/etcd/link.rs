@@ -179,7 +179,8 @@ impl EtcdLink {
     }
 
     pub(super) async fn connect(&self) -> io::Result<Connection> {
-        Connection::open(self.local.peers.connect(self.id).await?).await
+        let (stream, url) = self.local.peers.connect(self.id).await?;
+        Connection::open(stream, &url).await
     }
 
     /// Makes one call, and never repeats it.

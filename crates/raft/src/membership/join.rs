@@ -218,7 +218,7 @@ async fn describe_etcd(connect: &PeerConnector, url: &str) -> Option<DescribeRep
 
 /// Gets a path from the etcd at a peer URL; `None` if there is none.
 pub(super) async fn ask_etcd(connect: &PeerConnector, url: &str, path: &str) -> Option<Answer> {
-    let mut connection = Connection::open(connect(url.to_owned()).await.ok()?).await.ok()?;
+    let mut connection = Connection::open(connect(url.to_owned()).await.ok()?, url).await.ok()?;
     let request = etcd_http::request(http::Method::GET, path, Default::default());
     let answer = connection.call(request).await.ok()?;
     (!answer.headers.contains_key(FROM_KELSON)).then_some(answer)

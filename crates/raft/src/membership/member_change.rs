@@ -52,6 +52,17 @@ impl MemberChange {
     }
 }
 
+/// Whether the members of this state show that the change has yet to be made.
+pub(crate) fn is_open(change: &ChangeMembersRequest, reader: &Reader) -> bool {
+    let row = |id| reader.members().into_iter().find(|member| member.id == id);
+    match &change.change {
+        Some(Change::Add(added)) => row(added.id).is_none(),
+        Some(Change::Promote(id)) => row(*id).is_some_and(|member| member.is_learner),
+        Some(Change::Remove(id)) => row(*id).is_some(),
+        _ => false,
+    }
+}
+
 /// Whether a refusal only means that the change was already made. For a caller that repeats its
 /// request because the first outcome was unknown. Ids are never reused, so the change cannot be
 /// another caller's.

@@ -7,12 +7,14 @@ use std::time::Duration;
 use kelson_api::command::command::Op;
 use kelson_api::nested::decode_batch;
 use kelson_storage::LogId;
+use tokio::time::Instant;
 
-use super::Node;
+use super::{Inner, Node};
 use crate::core::codec;
 use crate::core::types::Payload;
 use crate::membership::succession::Opinions;
 use crate::storage::log_store::READ_CHUNK_BYTES;
+use crate::storage::status::quorum_acknowledged;
 
 /// The state of this member's disk, and counters since its start.
 #[derive(Clone, Copy, Debug)]
@@ -32,8 +34,8 @@ pub struct FailoverState {
     pub leader_crashes: u64,
     /// How often this member has handed over because it was slow.
     pub slow_leader_transfers: u64,
-    /// Since this member has last followed a leader; `None` if it never has.
-    pub since_leader_contact: Option<Duration>,
+    /// How often this member, as the leader, was more than an interval late with its heartbeats.
+    pub late_heartbeats: u64,
 }
 
 impl Node {
@@ -48,7 +50,7 @@ impl Node {
             proposals_retried: self.inner.proposer.retried.load(Relaxed),
             leader_crashes: progress.failures.crashes.load(Relaxed),
             slow_leader_transfers: self.inner.succession.slow_leader_transfers.load(Relaxed),
-            since_leader_contact: progress.since_leader_contact(),
+            late_heartbeats: self.inner.heartbeats.late.load(Relaxed),
         }
     }
 
@@ -74,9 +76,16 @@ impl Node {
         self.inner.succession.tell(target, reason, None);
     }
 
+    /// When this member has sent the last message that a quorum has acknowledged to it as the leader. No other
+    /// member had been elected by then.
+    pub fn quorum_acknowledged(&self) -> Option<Instant> {
+        let Inner { raft, progress, .. } = &*self.inner;
+        quorum_acknowledged(raft, progress)
+    }
+
     /// The leader, even if this member's disk keeps it from following. For requests that need no disk.
     pub fn heard_leader(&self) -> Option<u64> {
-        let status = self.inner.status.borrow();
+        let status = self.status();
         let heard = self.inner.progress.heard_within(self.inner.election_timeout);
         match heard {
             Some(heard) if status.leader.is_none() || heard.term > status.term => {

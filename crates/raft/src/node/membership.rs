@@ -7,7 +7,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Node;
 use crate::core::propose_error::ProposeError;
-use crate::membership::member_change::{MemberChange, is_already_made};
+use crate::membership::member_change::{MemberChange, is_already_made, is_open};
 
 impl Node {
     /// Changes the cluster membership through the leader. Returns the id of the added or changed
@@ -31,6 +31,7 @@ impl Node {
         let deadline = tokio::time::Instant::now() + inner.timeout;
         let mut status = inner.status.clone();
         let mut may_be_made = false;
+        let is_open = is_open(&request, &inner.reader);
         let index = loop {
             let (leader, is_leader) = {
                 let status = status.borrow_and_update();
@@ -38,6 +39,8 @@ impl Node {
             };
             let result = match leader {
                 Some(leader) if !is_leader => {
+                    // A proxy may repeat the call, and bring the refusal of the second copy.
+                    may_be_made |= is_open;
                     // A leader whose disk hangs does not answer, although another one has taken over.
                     let mut later = inner.status.clone();
                     tokio::select! {

@@ -61,7 +61,7 @@ use crate::snapshot::donor::DonorService;
 use crate::snapshot::purge::Retention;
 use crate::snapshot::repair::RepairService;
 use crate::storage::state_machine::{Raft, SharedStore};
-use crate::storage::status::{NodeCounters, Status};
+use crate::storage::status::{LeaderSigns, NodeCounters, Status};
 use crate::storage::waiters::ProposalTimes;
 use crate::transport::forwarded::Forwarded;
 use crate::transport::frames::Offers;
@@ -213,6 +213,13 @@ impl Node {
     /// A channel to another member, for the server's own services. It connects on the first call.
     pub fn peer_channel(&self, member: u64) -> PeerChannel {
         self.inner.peers.channel(member)
+    }
+
+    /// Keeps the other connections to a member open, so that a failover needs no new one. Returns when one of
+    /// them has broken.
+    pub fn hold_connections(&self, member: u64) -> BoxFuture<'static, ()> {
+        let link = self.inner.peers.link(member);
+        Box::pin(async move { link.hold_connections().await })
     }
 
     /// Checks a refused call over [`Node::peer_channel`] for the notice that this member was
@@ -393,10 +400,13 @@ impl Node {
         self.inner.reads.barrier().await
     }
 
-    /// This member's current view of its cluster.
+    /// This member's current view of its cluster. It shows no leader without a recent sign of it, even if
+    /// the thread of consensus stands still.
     pub fn status(&self) -> Status {
+        let Inner { raft, progress, election_timeout, .. } = &*self.inner;
         let status = self.inner.status.borrow().clone();
-        let mut status = status.with_positions(&self.inner.progress);
+        let mut status = status.with_positions(progress);
+        status.drop_silent_leader(LeaderSigns::now(raft, progress, *election_timeout));
         // A new voter is a learner in Raft until it has caught up. Clients see what was requested,
         // which is in the members table.
         let id = self.inner.member_id;

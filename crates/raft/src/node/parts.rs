@@ -279,6 +279,7 @@ impl<'a> Base<'a> {
             progress: self.progress.clone(),
             election_timeout: self.config.election_timeout,
             unanswered_since: Arc::default(),
+            late: Arc::default(),
         };
         tokio::spawn(heartbeats.clone().send(self.config.heartbeat_interval).boxed());
         heartbeats

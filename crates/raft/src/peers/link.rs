@@ -1,9 +1,11 @@
 //! The connections to one other member, their counters, and how much of the log that member has
 //! acknowledged. If its log later ends before that point, the member has lost data.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::future::select;
 use kelson_api::peer::peer_client::PeerClient;
 use kelson_api::peer::{DescribeReply, DescribeRequest};
 use parking_lot::Mutex;
@@ -57,8 +59,6 @@ const SAMPLES: usize = 4096;
 pub struct PeerCounters {
     /// Failed calls to the member.
     pub send_failures: u64,
-    /// Failed heartbeats to the member; they are included in `send_failures`.
-    pub heartbeat_failures: u64,
     /// Snapshots that are being sent to the member.
     pub snapshots_sending: u64,
     /// Snapshots sent to the member successfully.
@@ -176,6 +176,19 @@ impl Link {
         client_on(&self.snapshot)
     }
 
+    /// Opens the connections for entries and snapshots, and returns when one has broken. A follower uses
+    /// neither until it leads, and by then new connections may be impossible.
+    pub(crate) async fn hold_connections(&self) {
+        let hold = async |mut client: PeerClient<PeerChannel>| {
+            // A stream without requests costs nothing, and ends with its connection.
+            let replies = client.confirm(futures::stream::pending()).await;
+            replies.ok()?.into_inner().message().await.ok()
+        };
+        if !self.is_etcd() {
+            select(pin!(hold(self.bulk())), pin!(hold(self.snapshot()))).await;
+        }
+    }
+
     /// Since when the member has answered every call.
     pub(crate) fn active_since(&self) -> Option<Instant> {
         *self.active_since.lock()
@@ -232,13 +245,9 @@ impl Link {
         }
     }
 
-    /// Records the round-trip time of a heartbeat; `None` = it failed.
-    pub(crate) fn note_heartbeat(&self, round_trip: Option<Duration>) {
-        let mut counters = self.counters.lock();
-        match round_trip {
-            Some(took) => push_sample(&mut counters.round_trips, took),
-            None => counters.heartbeat_failures += 1,
-        }
+    /// Records the round-trip time of a heartbeat.
+    pub(crate) fn note_heartbeat(&self, round_trip: Duration) {
+        push_sample(&mut self.counters.lock().round_trips, round_trip);
     }
 
     pub(crate) fn note_snapshot_started(&self, direction: Direction) {

@@ -23,12 +23,12 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::admission::{Admission, Record};
 use crate::core::binaries::Binaries;
-use crate::core::connect::{PeerConnector, PeerIo, lazy_channel};
+use crate::core::connect::{PeerConnector, PeerIo, endpoint_for, lazy_channel};
 use crate::core::epoch::epoch_of;
 use crate::core::progress::Progress;
 use crate::peers::credentials::{
@@ -36,7 +36,7 @@ use crate::peers::credentials::{
 };
 use crate::peers::link::{Link, PeerCounters};
 use crate::peers::moved::Moved;
-use crate::peers::route::{AdapterRoutes, MISDIALED, Route};
+use crate::peers::route::{AdapterRoutes, MISDIALED, Route, Target};
 
 // Metadata keys, beside those of `credentials`.
 /// In a refusal: the two members are of different incarnations. The value is a revision.
@@ -191,8 +191,8 @@ impl Peers {
         self.inner.identity.member_id
     }
 
-    /// Opens a byte stream to a member.
-    pub(crate) async fn connect(&self, id: u64) -> io::Result<Box<dyn PeerIo>> {
+    /// Opens a byte stream to a member. Returns its URL, too.
+    pub(crate) async fn connect(&self, id: u64) -> io::Result<(Box<dyn PeerIo>, String)> {
         self.inner.connect(id).await
     }
 
@@ -413,54 +413,28 @@ impl Inner {
         let credentials = credentials.with_began_empty(self.directory.began_empty);
         let adapter = AdapterRoutes::default();
         Link::new(id, credentials.clone(), adapter.clone(), || {
-            let inner = self.clone();
-            let route = Route::new(move || inner.clone().channel(id), adapter.clone());
+            let route = Route::new(Arc::new(Member { peers: self.clone(), id }), adapter.clone());
             InterceptedService::new(route, credentials.clone())
         })
     }
 
-    fn channel(self: Arc<Self>, id: u64) -> Channel {
-        let election_timeout = self.election_timeout;
-        let endpoint = Endpoint::from_shared(format!("http://member-{id:x}"))
-            .expect("hex digits make a host name")
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            // Detect a peer that disappeared without closing the connection, even if no calls are
-            // made. By default, the calls that each member makes once a second save the pings.
-            .http2_keep_alive_interval(election_timeout * 5 / 4)
-            .keep_alive_timeout(election_timeout)
-            .keep_alive_while_idle(true);
-        let runtime = self.runtime.clone();
-        let _entered = runtime.enter();
-        let connect: PeerConnector = Arc::new(move |_| {
-            let inner = self.clone();
-            Box::pin(async move { inner.connect(id).await })
-        });
-        lazy_channel(&endpoint, connect, String::new())
-    }
-
-    /// Tries the member's URLs in turn.
-    async fn connect(&self, id: u64) -> io::Result<Box<dyn PeerIo>> {
-        let mut failure = io::Error::new(
-            io::ErrorKind::NotFound,
-            format!("no peer URL of member {id:x} is known"),
-        );
+    /// Tries the member's URLs in turn. Returns the one that has accepted, too.
+    async fn connect(&self, id: u64) -> io::Result<(Box<dyn PeerIo>, String)> {
+        let mut failure = no_url(id);
         for url in self.urls(id) {
-            let dialing = tokio::time::timeout(self.election_timeout, (self.connect)(url.clone()));
-            let error = match dialing.await {
-                Ok(Ok(stream)) => return Ok(stream),
-                Ok(Err(error)) => io::Error::new(error.kind(), format!("{url}: {error}")),
-                Err(_) => {
-                    let text = format!("{url}: no connection within {:?}", self.election_timeout);
-                    io::Error::new(io::ErrorKind::TimedOut, text)
-                }
-            };
-            // A refusal shows that the process has ended, whatever a later URL does.
-            if failure.kind() != io::ErrorKind::ConnectionRefused {
-                failure = error;
+            match self.connect_to(&url).await {
+                Ok(stream) => return Ok((stream, url)),
+                // A refusal shows that the process has ended, whatever a later URL does.
+                Err(_) if failure.kind() == io::ErrorKind::ConnectionRefused => {}
+                Err(error) => failure = error,
             }
         }
         Err(failure)
+    }
+
+    async fn connect_to(&self, url: &str) -> io::Result<Box<dyn PeerIo>> {
+        let connected = (self.connect)(url.to_owned()).await;
+        connected.map_err(|error| io::Error::new(error.kind(), format!("{url}: {error}")))
     }
 
     /// Whether this member has heard of another one, from the log, consensus or the flags.
@@ -487,14 +461,47 @@ impl Inner {
     }
 }
 
-/// Whether a failed call certainly did not reach the other side.
-pub(crate) fn never_sent(status: &Status) -> bool {
-    let mut cause = std::error::Error::source(status);
-    while let Some(error) = cause {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        cause = error.source();
+/// Another member, as the target of a [`Route`].
+struct Member {
+    peers: Arc<Inner>,
+    id: u64,
+}
+
+impl Target for Member {
+    fn urls(&self) -> Vec<String> {
+        self.peers.urls(self.id)
     }
-    false
+
+    fn channel(&self, url: &str) -> Channel {
+        let election_timeout = self.peers.election_timeout;
+        let endpoint = endpoint_for(url)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            // Detect a peer that disappeared without closing the connection, even if no calls are
+            // made. By default, the calls that each member makes once a second save the pings.
+            .http2_keep_alive_interval(election_timeout * 5 / 4)
+            .keep_alive_timeout(election_timeout)
+            .keep_alive_while_idle(true);
+        let _entered = self.peers.runtime.enter();
+        let peers = Arc::clone(&self.peers);
+        let id = self.id;
+        let connect: PeerConnector = Arc::new(move |url| {
+            let peers = Arc::clone(&peers);
+            Box::pin(async move {
+                // At a former URL, another process may be now.
+                match peers.urls(id).contains(&url) {
+                    true => peers.connect_to(&url).await,
+                    false => Err(no_url(id)),
+                }
+            })
+        });
+        lazy_channel(&endpoint, connect, url.to_owned())
+    }
+}
+
+fn no_url(id: u64) -> io::Error {
+    io::Error::new(
+        io::ErrorKind::NotFound,
+        format!("no current peer URL of member {id:x} is known"),
+    )
 }

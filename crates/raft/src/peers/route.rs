@@ -1,6 +1,7 @@
 //! Where a call to another member goes: over the network if that member is Kelson, and to a service in
 //! this process if it is etcd. That service translates the call, so no caller needs to know which it is.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -18,32 +19,69 @@ pub(crate) type AdapterRoutes = Arc<RwLock<Option<Routes>>>;
 /// Metadata of a refusal: another member than the wanted one has this address.
 pub(crate) const MISDIALED: &str = "kelson-misdialed";
 
+/// The member at the other end of a route.
+pub(crate) trait Target: Send + Sync {
+    /// Its peer URLs at this time.
+    fn urls(&self) -> Vec<String>;
+    /// A channel that connects to one of them with its first call.
+    fn channel(&self, url: &str) -> Channel;
+}
+
 /// One connection to a member, or its adapter.
 #[derive(Clone)]
 pub struct Route {
-    channel: Arc<RwLock<Channel>>,
-    open: Arc<dyn Fn() -> Channel + Send + Sync>,
+    /// `None` until the first call.
+    current: Arc<RwLock<Option<Arc<Dialed>>>>,
+    target: Arc<dyn Target>,
     adapter: AdapterRoutes,
 }
 
+/// A channel belongs to one URL, because its calls name that.
+struct Dialed {
+    url: String,
+    channel: Channel,
+}
+
 impl Route {
-    /// `open` makes a channel that dials the member's URLs of that time.
-    pub(crate) fn new(
-        open: impl Fn() -> Channel + Send + Sync + 'static,
-        adapter: AdapterRoutes,
-    ) -> Self {
-        Route { channel: Arc::new(RwLock::new(open())), open: Arc::new(open), adapter }
+    pub(crate) fn new(target: Arc<dyn Target>, adapter: AdapterRoutes) -> Self {
+        Route { current: Arc::default(), target, adapter }
     }
 
     async fn send(self, request: Request<Body>) -> Result<Response<Body>, tonic::transport::Error> {
-        let channel = self.channel.read().clone();
-        let response = channel.oneshot(request).await?;
-        // The connection is sound, so the channel would keep it after the right URL has become known.
-        if response.headers().contains_key(MISDIALED) {
-            *self.channel.write() = (self.open)();
+        let current = self.current.read().clone();
+        let dialed = current.unwrap_or_else(|| self.replace(None, self.url_after("")));
+        let response = dialed.channel.clone().oneshot(request).await;
+        // A misdialed connection is sound, so the channel would keep it after the name has moved.
+        let is_misdialed = response.as_ref().is_ok_and(|it| it.headers().contains_key(MISDIALED));
+        if is_misdialed || response.as_ref().is_err_and(|error| never_sent(error)) {
+            let next = self.url_after(&dialed.url);
+            if is_misdialed || next != dialed.url {
+                self.replace(Some(&dialed), next);
+            }
         }
-        Ok(response)
+        response
     }
+
+    /// The member's URLs take turns. The text is empty if none is known.
+    fn url_after(&self, last: &str) -> String {
+        let urls = self.target.urls();
+        let next = urls.iter().skip_while(|url| *url != last).nth(1);
+        next.or(urls.first()).cloned().unwrap_or_default()
+    }
+
+    /// Returns the channel after `old`, which another call may have opened already.
+    fn replace(&self, old: Option<&Arc<Dialed>>, url: String) -> Arc<Dialed> {
+        let mut current = self.current.write();
+        current.take_if(|current| old.is_some_and(|old| Arc::ptr_eq(old, current)));
+        let open = || Arc::new(Dialed { channel: self.target.channel(&url), url });
+        Arc::clone(current.get_or_insert_with(open))
+    }
+}
+
+/// Whether a failed call certainly did not reach the other side.
+pub(crate) fn never_sent(error: &(dyn Error + 'static)) -> bool {
+    let mut causes = std::iter::successors(Some(error), |error| (*error).source());
+    causes.any(|cause| cause.is::<tonic::ConnectError>())
 }
 
 impl Service<Request<Body>> for Route {
@@ -60,5 +98,57 @@ impl Service<Request<Body>> for Route {
             return Box::pin(self.clone().send(request));
         };
         Box::pin(async { routes.oneshot(request).await.map_err(|never| match never {}) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use hyper::server::conn::http2::Builder;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+
+    use super::*;
+    use crate::core::connect::{PeerConnector, PeerIo, endpoint_for, lazy_channel};
+
+    /// Its first URL refuses connections. At the others, the reply tells the URI of the call.
+    struct Mirror;
+
+    impl Target for Mirror {
+        fn urls(&self) -> Vec<String> {
+            ["http://gone:1", "https://m1.example:2380/", "unix://a:0"].map(str::to_owned).into()
+        }
+
+        fn channel(&self, url: &str) -> Channel {
+            let connect: PeerConnector = Arc::new(|url| {
+                let (near, far) = tokio::io::duplex(4096);
+                let answer = async |call: Request<_>| {
+                    let reply = Response::builder().header("uri", call.uri().to_string());
+                    Ok::<_, Infallible>(
+                        reply.header(MISDIALED, 1).body(Body::empty()).expect("valid"),
+                    )
+                };
+                let server = Builder::new(TokioExecutor::new());
+                let service = hyper::service::service_fn(answer);
+                tokio::spawn(server.serve_connection(TokioIo::new(far), service));
+                Box::pin(async move {
+                    match url.contains("gone") {
+                        true => Err(std::io::ErrorKind::ConnectionRefused.into()),
+                        false => Ok(Box::new(near) as Box<dyn PeerIo>),
+                    }
+                })
+            });
+            lazy_channel(&endpoint_for(url), connect, url.to_owned())
+        }
+    }
+
+    #[tokio::test]
+    async fn urls_take_turns_and_each_call_names_the_one_that_it_takes() {
+        let route = Route::new(Arc::new(Mirror), AdapterRoutes::default());
+        let call = || route.clone().oneshot(Request::new(Body::empty()));
+        assert!(call().await.is_err_and(|error| never_sent(&error)));
+        for uri in ["https://m1.example:2380/", "http://localhost/"] {
+            assert_eq!(call().await.expect("a reply").headers()["uri"], uri);
+        }
     }
 }

@@ -10,22 +10,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::SinkExt;
 use futures::channel::mpsc;
-use kelson_api::command::Batch;
+use kelson_api::Error;
 use kelson_api::peer::forward_reply::Outcome;
 use kelson_api::peer::{ChangeMembersRequest, ForwardRequest, ReadIndexReply, ReadIndexRequest};
-use kelson_api::{Error, Message};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::core::ids::Term;
 use crate::core::propose_error::ProposeError;
+use crate::peers::Peers;
 use crate::peers::link::Link;
-use crate::peers::{Peers, never_sent};
+use crate::peers::route::never_sent;
 use crate::requests::repeats::{BatchNumber, Numbering, Unsettled};
 
 /// Metadata key in the reply to a forwarded batch: the leader refused it because its disk is full.
 /// It comes with the outcome `Busy`, because older members take an outcome that they do not know
 /// for `Applied`.
 pub(crate) const NO_SPACE: &str = "kelson-no-space";
+
+/// Metadata key in the reply to a forwarded batch: every copy of it gets this answer. Without it, as from
+/// release 0.3, a refusal says nothing about other copies.
+pub(crate) const FINAL: &str = "kelson-final";
 
 /// The condition under which a batch may enter the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,10 +42,10 @@ pub(crate) struct Binding {
 
 /// No protobuf message begins with 0 or 1. So a version that does not know the condition refuses the
 /// batch, where it would ignore an unknown field.
-pub(crate) fn bind(Binding { term, is_repeat }: Binding, batch: &Batch) -> Bytes {
-    let mut bytes = Vec::with_capacity(9 + batch.encoded_len());
+pub(crate) fn bind(Binding { term, is_repeat }: Binding, batch: &[u8]) -> Bytes {
+    let mut bytes = Vec::with_capacity(9 + batch.len());
     bytes.extend([u8::from(is_repeat)].into_iter().chain(term.0.to_be_bytes()));
-    batch.encode(&mut bytes).expect("a vector grows as needed");
+    bytes.extend_from_slice(batch);
     bytes.into()
 }
 
@@ -115,7 +119,7 @@ impl Forwarder {
     /// The number for a batch, if the leader of this term may take one from [`bind`].
     pub(crate) fn number_for(&self, leader: u64, Term(term): Term) -> Option<Unsettled> {
         let may_bind =
-            self.unbound_term.load(Relaxed) != term && !self.peers.binaries().may_run_etcd(leader);
+            self.unbound_term.load(Relaxed) != term && self.peers.link_to_etcd(leader).is_none();
         may_bind.then(|| self.numbering.next())
     }
 
@@ -123,8 +127,8 @@ impl Forwarder {
     /// will apply it too.
     ///
     /// # Errors
-    /// `NotProposed` with `NotLeader`: send it to the next leader. With `NotCapable`: this leader takes
-    /// no repeats. Neither says anything about an earlier copy.
+    /// `NotProposed` with `NotLeader`: no copy has entered the log or will, so send it to the next leader.
+    /// With `NotCapable`: this leader takes no repeats, and an earlier copy may be in its log.
     pub(crate) async fn forward_batch(
         &self,
         leader: u64,
@@ -148,15 +152,22 @@ impl Forwarder {
             self.unbound_term.store(binding.term.0, Relaxed);
             return Err(NOT_LEADER);
         }
-        let lacks_space =
-            answer.as_ref().is_ok_and(|reply| reply.metadata().contains_key(NO_SPACE));
-        let answer = self.checked(&link, answer);
-        match answer?.outcome() {
-            Outcome::Applied => Ok(()),
-            Outcome::NotLeader => Err(NOT_LEADER),
-            Outcome::Busy if lacks_space => Err(ProposeError::NotProposed(Error::NoSpace)),
-            Outcome::Busy => Err(ProposeError::NotProposed(Error::TooManyRequests)),
-            Outcome::Unknown => Err(NO_OUTCOME),
+        let has = |key| answer.as_ref().is_ok_and(|reply| reply.metadata().contains_key(key));
+        let lacks_space = has(NO_SPACE);
+        let is_first = binding.is_none_or(|binding| !binding.is_repeat);
+        let is_only_copy = is_first && answer.as_ref().is_err_and(|status| never_sent(status));
+        // An etcd gets its batches from this process, without a proxy in between.
+        let is_proven = has(FINAL) || is_only_copy || binding.is_none();
+        let outcome = self.checked(&link, answer).map(|reply| reply.outcome());
+        match outcome {
+            Ok(Outcome::Applied) => Ok(()),
+            Ok(Outcome::NotLeader) | Err(NOT_LEADER) if is_proven => Err(NOT_LEADER),
+            // Its callers fail, so nothing is proposed again.
+            Ok(Outcome::Busy) if is_proven || is_first => {
+                let reason = if lacks_space { Error::NoSpace } else { Error::TooManyRequests };
+                Err(ProposeError::NotProposed(reason))
+            }
+            _ => Err(NO_OUTCOME),
         }
     }
 

@@ -1,8 +1,9 @@
 //! Lets a follower send a batch again whose answer was lost, without the leader appending it twice.
 //!
 //! Each process numbers its batches, and the leader remembers the numbers of its term. Each call also names
-//! the lowest number that its sender still waits for; the leader forgets the lower ones, and refuses them
-//! from then on. Nothing is stored: a batch is bound to a term, and a term ends with its leader's process.
+//! the lowest number that its sender still waits for; the leader forgets the lower ones, and takes none of
+//! them from then on. The answer to a number never changes, so a refusal also holds for a copy that is still
+//! on its way. Nothing is stored: a batch is bound to a term, and a term ends with its leader's process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::core::ids::Term;
 const NUMBER: &str = "kelson-batch";
 
 /// The most processes of one term, and batches of one process, that the leader remembers.
-const PROCESSES_MAX: usize = 1024;
+const PROCESSES_MAX: usize = 1 << 16;
 const BATCHES_MAX: usize = 1 << 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,32 +100,30 @@ impl<T> Default for Taken<T> {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict<T> {
-    /// The caller must append the batch, or call [`Taken::release`].
+    /// This is the first copy.
     New,
     Repeated(T),
-    /// Its sender has given it up, its term is over, or there is no room to remember it.
-    Refused,
+    /// The batch must not be appended, but another copy may have been: its term is not one that this process
+    /// remembers, its sender has given it up, or there is no room to remember it.
+    Unknown,
 }
 
 impl<T: Clone> Taken<T> {
-    /// Checks a copy of a batch, and remembers `outcome` if it is the first. `is_repeat` is false for the
-    /// copy that was sent first, which may arrive last.
+    /// Checks a copy of a batch for `term`, and remembers `outcome` if it is the first. `leading` is the term
+    /// that this member leads now.
     pub(crate) fn take(
         &mut self,
         term: Term,
+        leading: Term,
         BatchNumber { process, number, lowest }: BatchNumber,
-        is_repeat: bool,
         outcome: T,
     ) -> Verdict<T> {
-        if term.0 < self.term.0 {
-            return Verdict::Refused;
+        if leading.0 > self.term.0 {
+            *self = Self { term: leading, processes: BTreeMap::new() };
         }
-        if term != self.term {
-            *self = Self { term, processes: BTreeMap::new() };
-        }
-        if self.processes.len() >= PROCESSES_MAX && !self.processes.contains_key(&process) {
-            // No process is forgotten within a term, so each repeat of this one is refused.
-            return if is_repeat { Verdict::Refused } else { Verdict::New };
+        let is_full = self.processes.len() >= PROCESSES_MAX;
+        if term != self.term || is_full && !self.processes.contains_key(&process) {
+            return Verdict::Unknown;
         }
         let new = || Process { lowest, batches: BTreeMap::new() };
         let known = self.processes.entry(process).or_insert_with(new);
@@ -136,17 +135,10 @@ impl<T: Clone> Taken<T> {
             return Verdict::Repeated(first.clone());
         }
         if number < known.lowest || known.batches.len() >= BATCHES_MAX {
-            return Verdict::Refused;
+            return Verdict::Unknown;
         }
         known.batches.insert(number, outcome);
         Verdict::New
-    }
-
-    /// Forgets a batch of which nothing has entered the log, so that its next copy may.
-    pub(crate) fn release(&mut self, term: Term, number: BatchNumber) {
-        if let Some(known) = self.processes.get_mut(&number.process).filter(|_| term == self.term) {
-            known.batches.remove(&number.number);
-        }
     }
 }
 
@@ -154,26 +146,32 @@ impl<T: Clone> Taken<T> {
 mod tests {
     use super::*;
 
-    /// Copies arrive late, in any order or never, while senders give up, restart and are refused.
+    /// Copies arrive late, twice, in any order or never, while senders give up and restart, and the leader
+    /// refuses batches, loses its term and restarts.
     #[test]
-    fn no_order_of_copies_appends_a_batch_twice() {
-        let mut repeats_taken = 0;
+    fn no_order_of_copies_appends_a_batch_twice_or_a_refused_one() {
+        let mut repeats = 0;
         for seed in 0..2000 {
             let mut random = fastrand::Rng::with_seed(seed);
             let mut taken = Taken::default();
+            let mut leading = Term(1);
             let mut numbering = Numbering::new(0);
             let mut unsettled = Vec::new();
             let mut in_flight = Vec::new();
-            let mut appended = BTreeSet::new();
+            let mut answers = BTreeMap::new();
             for step in 1..60 {
                 match random.u8(..10) {
                     0 | 1 => {
                         let batch = numbering.next();
-                        in_flight.push((batch.number(), false));
+                        in_flight.push(batch.number());
                         unsettled.push(batch);
                     }
-                    2 | 3 => {
-                        in_flight.extend(random.choice(&unsettled).map(|it| (it.number(), true)));
+                    2 => in_flight.extend(random.choice(&unsettled).map(Unsettled::number)),
+                    3 if random.u8(..8) == 0 => {
+                        leading = Term(*random.choice(&[0, 2]).expect("one of two"));
+                        if random.bool() {
+                            taken = Taken::default();
+                        }
                     }
                     4 if !unsettled.is_empty() => {
                         unsettled.swap_remove(random.usize(..unsettled.len()));
@@ -182,48 +180,50 @@ mod tests {
                         unsettled.clear();
                         numbering = Numbering::new(step);
                     }
-                    _ if in_flight.is_empty() => {}
                     _ => {
-                        let (copy, is_repeat) =
-                            in_flight.swap_remove(random.usize(..in_flight.len()));
+                        let Some(&copy) = random.choice(&in_flight) else { continue };
                         let id = (copy.process, copy.number);
-                        let is_awaited = unsettled
-                            .iter()
-                            .map(Unsettled::number)
-                            .any(|it| (it.process, it.number) == id);
-                        match taken.take(Term(1), copy, is_repeat, id) {
-                            Verdict::New if random.u8(..4) == 0 => taken.release(Term(1), copy),
+                        let mut awaited = unsettled.iter().map(Unsettled::number);
+                        let is_awaited = awaited.any(|it| (it.process, it.number) == id);
+                        let is_appended = leading == Term(1) && random.bool();
+                        match taken.take(Term(1), leading, copy, is_appended) {
                             Verdict::New => {
-                                assert!(appended.insert(id), "seed {seed}: {id:?} twice");
-                                repeats_taken += usize::from(is_repeat);
+                                let before = answers.insert(id, is_appended);
+                                assert_eq!(before, None, "seed {seed}: {id:?} has two answers");
                             }
                             Verdict::Repeated(first) => {
-                                assert!(first == id && appended.contains(&id), "seed {seed}");
+                                assert_eq!(answers.get(&id), Some(&first), "seed {seed}");
+                                repeats += 1;
                             }
-                            Verdict::Refused => assert!(!is_awaited, "seed {seed}: {id:?}"),
+                            Verdict::Unknown => {
+                                assert!(!is_awaited || leading != Term(1), "seed {seed}: {id:?}");
+                            }
                         }
                     }
                 }
             }
         }
-        assert!(repeats_taken > 1000, "{repeats_taken}");
+        assert!(repeats > 1000, "{repeats}");
     }
 
     #[test]
     fn the_memory_of_the_leader_is_bounded_and_ends_with_its_term() {
         let mut taken = Taken::default();
-        let batch = |process, number, lowest| BatchNumber { process, number, lowest };
+        let mut take = |term, leading, process, number, lowest| {
+            taken.take(Term(term), Term(leading), BatchNumber { process, number, lowest }, ())
+        };
         for number in 0..BATCHES_MAX as u64 {
-            assert_eq!(taken.take(Term(1), batch(0, number, 0), false, ()), Verdict::New);
+            assert_eq!(take(1, 1, 0, number, 0), Verdict::New);
         }
-        assert_eq!(taken.take(Term(1), batch(0, u64::MAX, 0), false, ()), Verdict::Refused);
-        assert_eq!(taken.take(Term(1), batch(0, u64::MAX, 1), false, ()), Verdict::New);
-        for process in 1..=PROCESSES_MAX as u64 {
-            assert_eq!(taken.take(Term(1), batch(process, 1, 1), false, ()), Verdict::New);
+        assert_eq!(take(1, 1, 0, u64::MAX, 0), Verdict::Unknown);
+        assert_eq!(take(1, 1, 0, u64::MAX, 1), Verdict::New);
+        let last = PROCESSES_MAX as u64;
+        for process in 1..last {
+            assert_eq!(take(1, 1, process, 1, 1), Verdict::New);
         }
-        let unknown = batch(PROCESSES_MAX as u64, 1, 1);
-        assert_eq!(taken.take(Term(1), unknown, true, ()), Verdict::Refused);
-        assert_eq!(taken.take(Term(2), unknown, true, ()), Verdict::New);
-        assert_eq!(taken.take(Term(1), batch(1, 1, 1), true, ()), Verdict::Refused);
+        assert_eq!(take(1, 1, last, 1, 1), Verdict::Unknown);
+        assert_eq!(take(1, 0, 1, 1, 1), Verdict::Repeated(()), "it still knows its last term");
+        assert_eq!(take(2, 2, last, 1, 1), Verdict::New);
+        assert_eq!(take(1, 2, 1, 1, 1), Verdict::Unknown);
     }
 }

@@ -1,6 +1,6 @@
 //! A member's view of its cluster: leader, term and log positions. One task follows openraft's
 //! metrics and publishes changes of leadership; positions are read on demand, so that a write wakes
-//! no task here. A leader is shown only if a quorum acknowledged it, or this member heard from it,
+//! no task here. A leader is shown only if a quorum has answered it, or this member has heard from it,
 //! within the election timeout, because openraft's leader keeps its role without a quorum.
 
 use std::sync::Arc;
@@ -9,8 +9,9 @@ use std::time::Duration;
 use kelson_storage::{Identity, Reader};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
-use openraft::{Instant, ServerState};
+use openraft::{Instant as _, ServerState};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::leaders::{Leaders, Sighting};
 use crate::core::names::member_name;
@@ -85,6 +86,13 @@ impl Status {
         self
     }
 
+    /// Forgets a leader whose signs have become too old since this status was published.
+    pub(crate) fn drop_silent_leader(&mut self, signs: LeaderSigns) {
+        let has_sign = if self.is_leader { signs.has_quorum } else { signs.has_leader_contact };
+        self.leader = self.leader.filter(|_| has_sign);
+        self.is_leader &= has_sign;
+    }
+
     fn update(
         &mut self,
         metrics: &RaftServerMetrics<TypeConfig>,
@@ -118,10 +126,22 @@ impl Status {
     }
 }
 
+/// When this member has sent the last message that a quorum has acknowledged to it as the leader.
+pub(crate) fn quorum_acknowledged(raft: &Raft, progress: &Progress) -> Option<Instant> {
+    let now = Instant::now();
+    // The only voter is a quorum by itself.
+    if progress.is_sole_voter() {
+        return Some(now);
+    }
+    let acknowledged = raft.data_metrics().borrow_watched().last_quorum_acked?;
+    // openraft has a type of its own. A pause between the two readings of the clock gives an earlier time.
+    now.checked_sub(acknowledged.elapsed())
+}
+
 /// How recent the signs of a leader are.
 #[derive(Clone, Copy, Debug)]
-struct LeaderSigns {
-    /// A quorum has acknowledged this member as leader within the election timeout.
+pub(crate) struct LeaderSigns {
+    /// A quorum has answered this member as leader, see [`Progress::quorum_timeout`].
     has_quorum: bool,
     /// This member heard from a leader within the election timeout.
     has_leader_contact: bool,
@@ -130,19 +150,15 @@ struct LeaderSigns {
 }
 
 impl LeaderSigns {
-    fn now(raft: &Raft, progress: &Progress, election_timeout: Duration) -> LeaderSigns {
-        let since_quorum_acked = {
-            let metrics = raft.data_metrics();
-            let quorum_acked = metrics.borrow_watched().last_quorum_acked;
-            quorum_acked.map(|time| time.elapsed())
-        };
+    pub(crate) fn now(raft: &Raft, progress: &Progress, election_timeout: Duration) -> LeaderSigns {
+        let since_quorum_acked = quorum_acknowledged(raft, progress).map(|time| time.elapsed());
+        let quorum_timeout = progress.quorum_timeout(election_timeout);
         let is_recent = |since: Duration| since < election_timeout;
         let since_contact = progress.since_leader_contact();
         let silence = since_quorum_acked.into_iter().chain(since_contact).min();
         LeaderSigns {
-            silence: silence.filter(|_| !progress.is_sole_voter()).unwrap_or_default(),
-            // The only voter is a quorum by itself.
-            has_quorum: progress.is_sole_voter() || since_quorum_acked.is_some_and(is_recent),
+            silence: silence.unwrap_or_default(),
+            has_quorum: since_quorum_acked.is_some_and(|since| since < quorum_timeout),
             // Watches that require a leader then end, and their clients turn to another member.
             has_leader_contact: since_contact.is_some_and(is_recent)
                 && !progress.disk.is_exhausted(),
@@ -205,7 +221,7 @@ pub(crate) async fn publish_changes(
         } else if server_metrics.state == ServerState::Leader || !progress.disk.stall().is_zero() {
             progress.clock.next(timing.heartbeat_interval)
         } else {
-            tokio::time::Instant::now() + timing.election_timeout.saturating_sub(signs.silence)
+            Instant::now() + timing.election_timeout.saturating_sub(signs.silence)
         };
         let seen_until = std::time::Instant::now() + timing.heartbeat_interval / 10;
         let is_news = |new: &RaftServerMetrics<TypeConfig>| {

@@ -1,4 +1,7 @@
 //! Appends the batches that followers forward to this leader, each of them once.
+//!
+//! Any call may be a copy that a proxy has made, and other copies may have come before or may follow. So a
+//! refusal is given only for a number whose every copy gets the same answer; all else is `Unknown`.
 
 use std::sync::Arc;
 
@@ -24,8 +27,11 @@ use crate::requests::proposer::{ForwardedBytes, Proposer};
 use crate::requests::repeats::{BatchNumber, Taken, Verdict};
 use crate::storage::state_machine::Raft;
 
-/// `None` until the outcome of a batch is known.
-type Awaited = watch::Receiver<Option<Outcome>>;
+/// The error is that of [`Proposer::admit_forwarded`].
+type Answer = Result<Outcome, Error>;
+
+/// `None` until the answer to a batch is known.
+type Awaited = watch::Receiver<Option<Answer>>;
 
 pub(crate) struct Forwarded {
     raft: Raft,
@@ -39,12 +45,11 @@ impl Forwarded {
         Arc::new(Self { raft, proposer, binaries, taken: Mutex::default() })
     }
 
-    /// Returns once the batch is applied or refused. The inner error is that of
-    /// [`Proposer::admit_forwarded`].
+    /// Returns once the batch is applied or refused.
     pub(crate) async fn receive(
         self: &Arc<Self>,
         request: Request<ForwardRequest>,
-    ) -> Result<Result<Outcome, Error>, Status> {
+    ) -> Result<Answer, Status> {
         let number = BatchNumber::read(request.metadata());
         let (binding, batch) = unbind(request.into_inner().batch);
         // Every member must be able to decode what enters the log, now and later.
@@ -53,35 +58,29 @@ impl Forwarded {
         if binding.is_some_and(|binding| binding.is_repeat) && number.is_none() {
             return Err(Status::invalid_argument("a repeated batch has no number"));
         }
-        let bytes = match self.proposer.admit_forwarded(batch.len()) {
-            Ok(bytes) => bytes,
-            Err(refusal) => return Ok(Err(refusal)),
-        };
         let term = binding.map(|binding| binding.term);
-        if term.is_some_and(|term| term.0 != self.binaries.progress.leading_term()) {
-            return Ok(Ok(Outcome::NotLeader));
-        }
         let (settle, awaited) = watch::channel(None);
-        let numbered = binding.zip(number);
-        let verdict = numbered.map_or(Verdict::New, |(binding, number)| {
-            self.taken.lock().take(binding.term, number, binding.is_repeat, awaited.clone())
+        let leading = Term(self.binaries.progress.leading_term());
+        let verdict = term.zip(number).map_or(Verdict::New, |(term, number)| {
+            self.taken.lock().take(term, leading, number, awaited.clone())
         });
         match verdict {
             Verdict::New => {}
-            Verdict::Repeated(first) => return Ok(Ok(outcome_of(first).await)),
-            Verdict::Refused => return Ok(Ok(Outcome::NotLeader)),
+            Verdict::Repeated(first) => return Ok(answer_of(first).await),
+            Verdict::Unknown => return Ok(Ok(Outcome::Unknown)),
         }
-        // In a task, because a reset drops this call, and the number promises that the batch is appended.
+        let admitted = self.proposer.admit_forwarded(batch.len());
+        // In a task, because a reset drops this call, and the other copies wait for its answer.
         let this = Arc::clone(self);
         let appending = async move {
-            let outcome = this.append(term, Commands(batch), commands, bytes).await;
-            if let (Outcome::NotLeader, Some((binding, number))) = (outcome, numbered) {
-                this.taken.lock().release(binding.term, number);
-            }
-            settle.send_replace(Some(outcome));
+            let answer = match admitted {
+                Ok(bytes) => Ok(this.append(term, Commands(batch), commands, bytes).await),
+                Err(refusal) => Err(refusal),
+            };
+            settle.send_replace(Some(answer));
         };
         tokio::spawn(appending.boxed());
-        Ok(Ok(outcome_of(awaited).await))
+        Ok(answer_of(awaited).await)
     }
 
     /// `NotLeader` means that nothing has entered the log.
@@ -141,7 +140,7 @@ impl Forwarded {
     }
 }
 
-async fn outcome_of(mut awaited: Awaited) -> Outcome {
-    let outcome = awaited.wait_for(Option::is_some).await;
-    outcome.ok().and_then(|outcome| *outcome).unwrap_or(Outcome::Unknown)
+async fn answer_of(mut awaited: Awaited) -> Answer {
+    let answer = awaited.wait_for(Option::is_some).await;
+    answer.ok().and_then(|answer| *answer).unwrap_or(Ok(Outcome::Unknown))
 }

@@ -4,6 +4,7 @@
 //! leader its quorum.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kelson_storage::LogId;
@@ -35,18 +36,23 @@ pub(crate) struct Heartbeats {
     pub(crate) election_timeout: Duration,
     /// The arrival of the first heartbeat since openraft's last answer.
     pub(crate) unanswered_since: Arc<Mutex<Option<Instant>>>,
+    /// The rounds that began more than an interval late. As in etcd, they show an overloaded leader.
+    pub(crate) late: Arc<AtomicU64>,
 }
 
 impl Heartbeats {
-    /// Sends heartbeats while this member leads, until consensus stops. openraft's own interval is also the
-    /// timeout of a heartbeat, so it must be longer than the longest round trip.
+    /// Sends heartbeats while this member leads, until consensus stops.
     pub(crate) async fn send(self, every: Duration) {
         let progress = &self.progress;
         let mut ticker = progress.clock.ticker(every);
         let mut elected = Instant::now();
         let mut has_led = false;
         loop {
+            let last_round = Instant::now();
             ticker.tick_or_idle(!has_led).await;
+            if has_led && !progress.is_sole_voter() && last_round.elapsed() > 2 * every {
+                self.late.fetch_add(1, Ordering::Relaxed);
+            }
             if self.raft.server_metrics().borrow_watched().state == ServerState::Shutdown {
                 return;
             }
@@ -60,7 +66,8 @@ impl Heartbeats {
             let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked;
             let without_quorum =
                 elected.elapsed().min(acked.map_or(Duration::MAX, |at| at.elapsed()));
-            if is_silent(without_quorum, self.election_timeout) {
+            let late = without_quorum.checked_sub(progress.quorum_timeout(self.election_timeout));
+            if late.is_some_and(|late| is_silent(late, self.election_timeout)) {
                 continue;
             }
             if self.raft.trigger().heartbeat().await.is_err() {
@@ -106,8 +113,8 @@ impl Heartbeats {
     }
 }
 
-fn is_silent(without_quorum: Duration, election_timeout: Duration) -> bool {
+/// `late` is the time since the loss of the quorum.
+fn is_silent(late: Duration, election_timeout: Duration) -> bool {
     let period = election_timeout * SILENT_ELECTION_TIMEOUTS;
-    let late = without_quorum.checked_sub(election_timeout);
-    late.is_some_and(|late| (late.as_nanos() / period.as_nanos()).is_multiple_of(2))
+    (late.as_nanos() / period.as_nanos()).is_multiple_of(2)
 }

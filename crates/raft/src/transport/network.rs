@@ -124,7 +124,7 @@ impl MemberClient {
         &self,
         client: &mut HeartbeatClient,
         request: &AppendEntriesRequest<TypeConfig>,
-        ttl: Duration,
+        patience: Duration,
     ) -> AppendOutcome {
         let begun = Instant::now();
         // In a heartbeat, openraft puts the last entry here that it knows the member to have.
@@ -133,12 +133,15 @@ impl MemberClient {
         }
         note_committed(&self.network.progress, request);
         let call = async {
-            let reply = client.send(wire::encode_append_request(request)).await?;
+            let reply = client.send(wire::encode_append_request(request), patience).await?;
             let result = check_result(&self.link, &request.vote, reply.get_ref())?;
             Ok(reply.map(|_| result))
         };
-        let result = self.await_reply(ttl, call).await;
-        self.link.note_heartbeat(result.is_ok().then(|| begun.elapsed()));
+        let result = self.await_reply(self.network.election_timeout, call).await;
+        if result.is_ok() {
+            self.network.progress.note_round_trip(begun.elapsed());
+            self.link.note_heartbeat(begun.elapsed());
+        }
         result.map_err(|status| unreachable_error(&status))
     }
 
@@ -165,7 +168,7 @@ impl MemberClient {
                 note_committed(&progress, &request);
                 // The member may hold back its reply to a request that only brings this commit index.
                 if let Some(matched) = link.acknowledged_at_least(&request.vote, 0) {
-                    link.note_acknowledged(matched.min(progress.committed()));
+                    note_acknowledged(&link, &progress, &request.vote, matched);
                 }
                 let message = wire::encode_append_request(&request);
                 largest_bytes.fetch_max(message.encoded_len() as u64, Ordering::AcqRel);
@@ -248,6 +251,15 @@ async fn wait_for_first<S: Stream + Unpin>(
 fn note_committed(progress: &Progress, request: &AppendEntriesRequest<TypeConfig>) {
     if let Some(committed) = &request.leader_commit {
         progress.set_committed(committed.index + 1);
+    }
+}
+
+/// Records how much of the log up to `matched` is committed. After the term of `vote`, the commit index may
+/// be that of other entries, which replace those that the member has acknowledged.
+fn note_acknowledged(link: &Link, progress: &Progress, vote: &Vote, matched: u64) {
+    let committed = progress.committed();
+    if progress.leading_term() == vote.leader_id.term {
+        link.note_acknowledged(matched.min(committed));
     }
 }
 
@@ -361,7 +373,7 @@ impl AppendReplies {
             self.link.note_alive();
             if let Ok(Some(matched)) = result {
                 self.link.note_matched(vote, matched.index + 1);
-                self.link.note_acknowledged((matched.index + 1).min(self.progress.committed()));
+                note_acknowledged(&self.link, &self.progress, vote, matched.index + 1);
             }
         }
         if let (Ok(Ok(Some(matched))), Some(former)) = (&result, &self.former_voters) {

@@ -34,7 +34,7 @@ use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
 use crate::peers::credentials::PROXIED;
 use crate::peers::{ACKNOWLEDGED, HEARTBEAT_STREAM, MESSAGE_MAX, Peers};
-use crate::requests::forward::NO_SPACE;
+use crate::requests::forward::{FINAL, NO_SPACE};
 use crate::requests::proposer::Proposer;
 use crate::requests::read_index::LeadershipCheck;
 use crate::snapshot::{self, Transfers};
@@ -320,6 +320,7 @@ impl Peer for PeerService {
             Err(refusal) => (Outcome::Busy, refusal == Error::NoSpace),
         };
         let mut reply = self.peers.reply(ForwardReply { outcome: outcome.into() });
+        reply.metadata_mut().insert(FINAL, MetadataValue::from_static("1"));
         if lacks_space {
             reply.metadata_mut().insert(NO_SPACE, MetadataValue::from_static("1"));
         }

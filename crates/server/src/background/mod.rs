@@ -69,7 +69,6 @@ pub fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
     let mut tasks = JoinSet::new();
     // Boxed, because tokio compiles its code for tasks once for each type of future.
     tasks.spawn(Arc::clone(&lessor).run().boxed());
-    tasks.spawn(Arc::clone(&lessor).watch_for_suspensions().boxed());
     tasks.spawn_on(probe::run(app.clone()).boxed(), app.node.runtime());
     leadership::share_opinions(app);
     tasks.spawn(corruption::compare_chains(app.clone()).boxed());

@@ -2,7 +2,7 @@
 //! second and whenever it calls. The answers show since when a member has been connected, its
 //! round-trip time and its version; the calls of other members show which of them can reach this
 //! one. Member changes, metrics, the cluster version and `leadership` use the results. A removed
-//! member is told so once.
+//! member is told so once. To a member that answers, all connections are kept open.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use kelson_api::peer::side_client::SideClient;
 use kelson_api::peer::{VersionReply, VersionRequest};
 use kelson_raft::{Node, member_name};
 use kelson_report::text::shortened;
-use tokio::task::{Id, JoinSet};
+use tokio::task::{AbortHandle, Id, JoinSet};
 use tonic::Code;
 
 use crate::app::binaries::Binary;
@@ -42,6 +42,8 @@ pub(super) async fn run(app: App) {
     let mut asking = JoinSet::new();
     // The members that have not answered yet, each with the task that asks it.
     let mut tasks: BTreeMap<u64, Id> = BTreeMap::new();
+    let mut holding: BTreeMap<u64, AbortHandle> = BTreeMap::new();
+    let mut holders = JoinSet::new();
     let mut before = Duration::ZERO;
     let mut now = Duration::ZERO;
     loop {
@@ -60,6 +62,13 @@ pub(super) async fn run(app: App) {
         for member in app.probes.retain(&others) {
             asking.spawn(notify_removed(app.clone(), member));
         }
+        while holders.try_join_next().is_some() {}
+        holding.retain(|member, task| {
+            if !others.contains(member) {
+                task.abort();
+            }
+            !task.is_finished()
+        });
         let has_begun = |round: Duration| {
             before.as_millis() / round.as_millis() < now.as_millis() / round.as_millis()
         };
@@ -68,6 +77,10 @@ pub(super) async fn run(app: App) {
             let is_due = has_begun(ROUND)
                 || leader == Some(member) && !app.node.runs_etcd(member)
                 || app.probes.active_since(member).is_none();
+            if app.probes.active_since(member).is_some() {
+                let hold = || holders.spawn(app.node.hold_connections(member));
+                holding.entry(member).or_insert_with(hold);
+            }
             if is_due && !tasks.contains_key(&member) {
                 app.probes.record_request(member, Instant::now());
                 tasks.insert(member, asking.spawn(ask(app.clone(), member)).id());

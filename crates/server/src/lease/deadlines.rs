@@ -113,17 +113,17 @@ impl Deadlines {
         }
     }
 
-    /// Goes on with the deadlines from before an `outage` within this term, but ends no lease before
+    /// Goes on with the deadlines from before a `pause` within this term, but ends no lease before
     /// `earliest`. Call it after [`Deadlines::promote`].
     pub(super) fn resume(
         &mut self,
         before: &HashMap<i64, Deadline>,
-        outage: Duration,
+        pause: Duration,
         earliest: Instant,
     ) {
         for (id, old) in before {
             let Some(new) = self.leases.get(id).copied() else { continue };
-            let Some(ends) = old.ends.checked_add(outage).filter(|_| new.grant == old.grant) else {
+            let Some(ends) = old.ends.checked_add(pause).filter(|_| new.grant == old.grant) else {
                 continue;
             };
             self.inherit(*id, ends.max(earliest));

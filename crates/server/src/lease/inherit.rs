@@ -3,7 +3,8 @@
 //!
 //! The new leader first restarts all leases, which is always safe, and then asks the other members. The times
 //! of a former leader count only if the log shows that nobody has led in between, and only for leases that
-//! were neither granted nor renewed since. None of this needs the former leader's disk.
+//! were neither granted nor renewed since. They are the times at its last quorum, so the time without one
+//! counts against no lease. None of this needs the former leader's disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use kelson_storage::LogId;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Response, Status};
 
-use super::tenure::{LEGACY_TIME, Promotion};
+use super::tenure::{LEGACY_TIME, Legacy, Promotion};
 use super::{Lessor, RETRY_PAUSE};
 
 /// Pause before a member that has not answered is asked again.
@@ -60,7 +61,7 @@ impl Lessor {
         let legacy = tenure.legacy.as_mut().filter(|legacy| legacy.position.term < term);
         legacy.map_or_else(InheritReply::default, |legacy| {
             legacy.is_claimed = true;
-            legacy.times(Instant::now())
+            legacy.times()
         })
     }
 
@@ -84,20 +85,20 @@ impl Lessor {
 
     /// Looks for the times of the leader before this promotion.
     pub(super) async fn inherit(self: Arc<Self>, promotion: Promotion) {
-        let own = self.tenure.lock().legacy.as_ref().map(|it| (it.times(Instant::now()), it.since));
-        if let Some((times, since)) = own {
-            // It was elected again. Clients of the other members had lost it before it noticed.
-            let outage = promotion.at - since + self.app.limits.election_timeout;
-            if self.adopt(promotion, times, outage).await {
-                return;
-            }
+        let own = self.tenure.lock().legacy.as_ref().map(Legacy::times);
+        if let Some(times) = own
+            && self.adopt(promotion, times).await
+        {
+            return;
         }
-        let Some(outage) = promotion.outage.filter(|_| promotion.may_inherit) else { return };
+        if !promotion.may_inherit {
+            return;
+        }
         let (_, own) = self.app.node.ids();
         let others = self.app.reader.members().into_iter().filter(|member| member.id != own);
         let mut answers = FuturesUnordered::from_iter(others.map(|it| self.ask(it.id, promotion)));
         while let Some(answer) = answers.next().await {
-            if self.adopt(promotion, answer, outage).await {
+            if self.adopt(promotion, answer).await {
                 return;
             }
         }
@@ -117,9 +118,8 @@ impl Lessor {
         InheritReply::default()
     }
 
-    /// Returns whether these are the times of the leader before. The `outage` does not count against a
-    /// lease, because its client could not renew it.
-    async fn adopt(&self, promotion: Promotion, times: InheritReply, outage: Duration) -> bool {
+    /// Returns whether these are the times of the leader before. They run on from now.
+    async fn adopt(&self, promotion: Promotion, times: InheritReply) -> bool {
         let received = Instant::now();
         let Some(from) = times.position.map(|it| LogId { term: it.term, index: it.index }) else {
             return false;
@@ -132,7 +132,7 @@ impl Lessor {
         let mut deadlines = self.deadlines.lock();
         if self.is_current(promotion) {
             for (id, millis) in times.ids.into_iter().zip(times.millis) {
-                let ends = (received + outage).checked_add(Duration::from_millis(millis));
+                let ends = received.checked_add(Duration::from_millis(millis));
                 if let Some(ends) = ends.filter(|_| !granted.contains(&id)) {
                     deadlines.inherit(id, ends.max(earliest));
                 }

@@ -9,7 +9,6 @@ mod forward;
 mod inherit;
 mod leader;
 mod proposals;
-mod suspension;
 mod tenure;
 
 use std::sync::Arc;
@@ -26,11 +25,13 @@ use tokio::time::Instant;
 
 use crate::app::App;
 use deadlines::{Deadlines, later, whole_seconds};
-use suspension::SuspensionDetector;
 use tenure::{LEGACY_TIME, Legacy, Promotion, Tenure};
 
 /// Time between two scans for expired leases.
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A shorter time between two looks at the quorum is no pause, however short the election timeout is.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Most leases that one scan ends; the others wait for the next scan. Source: etcd ends at most a
 /// thousand per second.
@@ -63,7 +64,6 @@ pub struct Lessor {
     outcomes: watch::Sender<()>,
     /// Held for writing while checkpoints are proposed, and for reading while one is cleared.
     checkpoint_lock: RwLock<()>,
-    suspension_detector: SuspensionDetector,
 }
 
 /// Which member leads.
@@ -82,10 +82,6 @@ impl Lessor {
             tenure: Mutex::default(),
             outcomes: watch::Sender::new(()),
             checkpoint_lock: RwLock::default(),
-            suspension_detector: SuspensionDetector::new(
-                app.limits.heartbeat,
-                app.limits.election_timeout,
-            ),
         }
     }
 
@@ -125,9 +121,7 @@ impl Lessor {
         if let Some(time) = kelson_storage::failpoint::delay("beforeCheckpointInLeaseRenew") {
             tokio::time::sleep(time).await;
         }
-        if self.app.limits.fast_lease_keep_alive
-            && self.suspension_detector.is_steady(Instant::now())
-        {
+        if self.app.limits.fast_lease_keep_alive && self.is_acknowledged() {
             // Without a read barrier, this member may not know a lease that was just granted
             // through another one. So only a success is answered without one.
             match self.try_renew(id) {
@@ -242,14 +236,11 @@ impl Lessor {
         leases.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Watches for suspensions of the process, until the future is dropped.
-    pub(super) async fn watch_for_suspensions(self: Arc<Self>) {
-        let mut ticker = self.app.node.ticker(self.app.limits.heartbeat);
-        loop {
-            // A long wait counts as a suspension, so the first renewals after it ask a quorum.
-            ticker.tick_or_idle(!self.app.reader.has_leases()).await;
-            self.suspension_detector.record_run(Instant::now());
-        }
+    /// Whether a quorum has acknowledged this leader so recently that the grace of any successor covers a
+    /// renewal. It rests on the clock alone, so it also holds while consensus or the process stands still.
+    fn is_acknowledged(&self) -> bool {
+        let acknowledged = self.app.node.quorum_acknowledged();
+        acknowledged.is_some_and(|at| at.elapsed() < self.app.limits.election_timeout)
     }
 
     /// Ends expired leases while this member leads, until the future is dropped.
@@ -368,13 +359,23 @@ impl Lessor {
         let mut tenure = self.tenure.lock();
         let leads =
             status.is_leader && applied.term == status.term && status.term >= tenure.claimed_term;
-        if deadlines.term.is_some_and(|term| !leads || term.0 != status.term) {
-            let leases = deadlines.demote();
-            let position = tenure.position;
-            tenure.legacy =
-                Some(Legacy { since: Instant::now(), position, leases, is_claimed: false });
+        let acknowledged = self.app.node.quorum_acknowledged().filter(|_| leads);
+        // If this process stood still, nobody has seen it lack its quorum.
+        let gap = acknowledged.zip(tenure.acknowledged).map(|(new, old)| new - old);
+        let has_paused = !deadlines.leases.is_empty()
+            && gap.is_some_and(|gap| gap > PAUSE_MIN.max(2 * self.app.limits.election_timeout));
+        if deadlines.term.is_some_and(|term| !leads || has_paused || term.0 != status.term) {
+            let since = Instant::now();
+            tenure.legacy = Some(Legacy {
+                since,
+                acknowledged: tenure.acknowledged.unwrap_or(since),
+                position: tenure.position,
+                leases: deadlines.demote(),
+                is_claimed: false,
+            });
             tenure.promotion = None;
         }
+        tenure.acknowledged = tenure.acknowledged.max(acknowledged);
         let is_new_term = tenure.last_restart.is_none_or(|(term, _)| term != status.term);
         if status.leader.is_some() && !status.is_leader && is_new_term {
             tenure.last_restart = Some((status.term, Instant::now()));
@@ -401,21 +402,15 @@ impl Lessor {
         let before = tenure.legacy.take_if(|legacy| legacy.position.term == term.0);
         if let Some(before) = &before {
             let earliest = at + self.app.limits.election_timeout;
-            deadlines.resume(&before.leases, at - before.since, earliest);
+            deadlines.resume(&before.leases, at - before.acknowledged, earliest);
         }
         let may_inherit = !is_same_term || before.is_some();
-        let outage = self.app.node.failover_state().since_leader_contact;
         // The entry that is being applied may have granted one of these leases.
         let last = self.app.node.log().id_at(self.app.node.status().committed_index);
         let position = last.filter(|last| last.term == term.0 && !leases.is_empty());
         tenure.position = applied;
-        tenure.promotion = position.map(|position| Promotion {
-            at,
-            position,
-            may_inherit,
-            outage,
-            has_countdowns,
-        });
+        tenure.promotion =
+            position.map(|position| Promotion { at, position, may_inherit, has_countdowns });
     }
 
     /// Whether the present deadlines began with this promotion.
@@ -423,9 +418,9 @@ impl Lessor {
         self.tenure.lock().promotion == Some(promotion)
     }
 
-    /// The time that a new leader adds to all leases. The previous leader may have renewed leases
-    /// until it noticed that it had lost its quorum: for an election timeout, plus a suspension too
-    /// short for `SuspensionDetector` to notice.
+    /// The time that a new leader adds to all leases. The previous leader may have renewed leases for an
+    /// election timeout after its last quorum ([`Lessor::is_acknowledged`]). The rest is a margin, because the
+    /// two have different clocks.
     fn grace(&self) -> Duration {
         self.app.limits.election_timeout + 4 * self.app.limits.heartbeat
     }

@@ -24,6 +24,8 @@ pub(super) struct Tenure {
     pub(super) promotion: Option<Promotion>,
     /// The deadlines know each lease that was granted up to this entry.
     pub(super) position: LogId,
+    /// When a quorum was last seen to acknowledge this member as its leader.
+    pub(super) acknowledged: Option<Instant>,
     pub(super) legacy: Option<Legacy>,
 }
 
@@ -35,8 +37,6 @@ pub(super) struct Promotion {
     pub(super) position: LogId,
     /// False if it has forgotten which leases it has renewed earlier in this term.
     pub(super) may_inherit: bool,
-    /// For how long no client could renew at the leader that this member followed.
-    pub(super) outage: Option<Duration>,
     pub(super) has_countdowns: bool,
 }
 
@@ -49,15 +49,17 @@ impl Promotion {
 /// The last deadlines of a former leader.
 pub(super) struct Legacy {
     pub(super) since: Instant,
+    /// The leases stand still from this moment on, because no client may have been able to renew them.
+    pub(super) acknowledged: Instant,
     pub(super) position: LogId,
     pub(super) leases: HashMap<i64, Deadline>,
     pub(super) is_claimed: bool,
 }
 
 impl Legacy {
-    pub(super) fn times(&self, now: Instant) -> InheritReply {
+    pub(super) fn times(&self) -> InheritReply {
         let millis = |deadline: &Deadline| {
-            let left = deadline.ends.saturating_duration_since(now);
+            let left = deadline.ends.saturating_duration_since(self.acknowledged);
             u64::try_from(left.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
         };
         let (ids, millis) = self.leases.iter().map(|(id, it)| (*id, millis(it))).unzip();

@@ -31,8 +31,6 @@ pub struct PeerMetrics {
     pub(crate) active: IntGaugeVec,
     /// `etcd_network_known_peers{Local,Remote}`: set at scrape time.
     pub(crate) known: IntGaugeVec,
-    /// `etcd_server_heartbeat_send_failures_total`.
-    heartbeat_failures: IntCounter,
     /// `etcd_server_snapshot_apply_in_progress_total`: set at scrape time.
     applying: IntGauge,
     /// `etcd_network_snapshot_send_*{To}` and `..._receive_*{From}`.
@@ -144,13 +142,6 @@ impl PeerMetrics {
                 "The members that are known, this one included.",
                 &["Local", "Remote"],
             ),
-            heartbeat_failures: register(
-                registry,
-                IntCounter::new(
-                    "etcd_server_heartbeat_send_failures_total",
-                    "The number of heartbeats that got no answer.",
-                ),
-            ),
             applying: register(
                 registry,
                 IntGauge::new(
@@ -186,8 +177,6 @@ impl PeerMetrics {
             let member = format!("{id:x}");
             let failures = now.send_failures.saturating_sub(before.send_failures);
             self.sent_failures.with_label_values(&[&member]).inc_by(failures);
-            let failures = now.heartbeat_failures.saturating_sub(before.heartbeat_failures);
-            self.heartbeat_failures.inc_by(failures);
             for took in &now.round_trips {
                 self.round_trip.with_label_values(&[&member]).observe(took.as_secs_f64());
             }

@@ -30,6 +30,15 @@ impl Dialer {
         Ok(Self { inner: dial::Dialer::new(config, settings)?, traffic: TrafficByUrl::default() })
     }
 
+    /// The same for the connections to other members.
+    ///
+    /// # Errors
+    /// As [`Dialer::new`].
+    pub fn of_member(config: &Config) -> Result<Self, TlsError> {
+        let inner = dial::Dialer::of_member(config, &config.peer_tls)?;
+        Ok(Self { inner, traffic: TrafficByUrl::default() })
+    }
+
     /// Counts the transferred bytes in `traffic`.
     #[must_use]
     pub fn counting(self, traffic: TrafficByUrl) -> Self {

@@ -24,12 +24,11 @@ use crate::metrics::Metrics;
 const SENDER: &str = "kelson-from";
 
 /// The calls that run on the thread of consensus, where they arrive. Others may take long.
-const BRIEF_CALLS: [&str; 6] = [
+const BRIEF_CALLS: [&str; 5] = [
     "/kelson.peer.Frames/",
     "/kelson.peer.Heartbeats/",
     "/kelson.peer.Peer/",
     "/kelson.peer.Side/Version",
-    "/kelson.peer.Side/LeaseRenew",
     "/kelson.peer.Watches/",
 ];
 

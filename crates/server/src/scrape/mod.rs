@@ -139,6 +139,11 @@ fn consensus(families: &mut MetricFamilies, app: &App) {
     rollback::add(families, app);
     let counters = [
         (
+            "etcd_server_heartbeat_send_failures_total",
+            "How often this leader was more than an interval late with its heartbeats.",
+            failover.late_heartbeats,
+        ),
+        (
             "kelson_proposals_retried_total",
             "Proposals that were lost with a leader and proposed again.",
             failover.proposals_retried,

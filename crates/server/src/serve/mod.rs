@@ -124,7 +124,7 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
     let token_provider =
         TokenProvider::from_flag(&config.auth_token).map_err(ServeError::AuthToken)?;
     let traffic = TrafficByUrl::default();
-    let dialer = Dialer::new(&config, &config.peer_tls)?.counting(traffic.clone());
+    let dialer = Dialer::of_member(&config)?.counting(traffic.clone());
     repair::restart_at_damage(Path::new(&config.data_dir));
     let server = Server::start(&config)?;
     let started = tokio::select! {

@@ -448,7 +448,7 @@ async fn discovery_that_skips_the_verification_needs_no_fitting_authority() {
     let handshake = async {
         loop {
             let (stream, _) = listener.accept().await.expect("a connection");
-            if TlsAcceptor::from(acceptor.current()).accept(stream).await.is_ok() {
+            if TlsAcceptor::from(acceptor.current().await).accept(stream).await.is_ok() {
                 return;
             }
         }

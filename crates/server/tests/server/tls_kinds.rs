@@ -69,7 +69,7 @@ async fn ask(
     let tls = ClientTls::new(&settings, &Config::default()).map_err(std::io::Error::other)?;
     let stream = TcpStream::connect(address).await?;
     let name = ServerName::try_from("localhost").expect("a name");
-    let mut stream = TlsConnector::from(tls.current()).connect(name, stream).await?;
+    let mut stream = TlsConnector::from(tls.current().await).connect(name, stream).await?;
     stream.write_all(&[HELLO, message].concat()).await?;
     let mut answer = Vec::new();
     let read = async {
@@ -215,7 +215,7 @@ async fn a_wildcard_may_stand_before_a_single_label() {
     for (host, fits) in [("m0.etcd", true), ("a.m0.etcd", false), ("localhost", false)] {
         let stream = TcpStream::connect(address).await.expect("connects");
         let name = ServerName::try_from(host).expect("a name");
-        let refusal = TlsConnector::from(tls.current()).connect(name, stream).await.err();
+        let refusal = TlsConnector::from(tls.current().await).connect(name, stream).await.err();
         let is_misnamed = refusal.map(|error| error.to_string().contains("not valid for name"));
         assert_eq!(is_misnamed, (!fits).then_some(true), "{host}");
     }

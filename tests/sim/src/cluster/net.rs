@@ -24,12 +24,16 @@ pub(super) const PORT: u16 = 2380;
 /// The port of a member whose peer URL was changed.
 pub(super) const MOVED_PORT: u16 = 2381;
 
+/// As in the server.
+const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
+
 /// Connects to URLs of the form `http://host:port`.
 pub(super) fn connector() -> PeerConnector {
     Arc::new(|url: String| {
         Box::pin(async move {
             let address = url.trim_start_matches("http://").to_owned();
-            Ok(Box::new(TcpStream::connect(address).await?) as Box<dyn PeerIo>)
+            let connecting = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address));
+            Ok(Box::new(connecting.await??) as Box<dyn PeerIo>)
         })
     })
 }

@@ -8,8 +8,9 @@ use futures::future::join_all;
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::cluster::{CALM, Cluster};
 use kelson_testkit::http::http_get;
+use kelson_testkit::stall::{self, Stall};
 use kelson_testkit::{TIMEOUT, eventually, eventually_async};
-use kelson_tests::{request, start};
+use kelson_tests::{calls, request, start};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -198,6 +199,78 @@ async fn every_member_counts_all_leases() {
         let has = |sample: &&str| page().lines().any(|line| line == *sample);
         eventually("each member counts all", || counted.iter().all(has));
     }
+}
+
+/// The other threads of the leader went on renewing a lease that its successor had ended.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_consensus_stands_still_renews_no_lease_that_ends() {
+    const TTL: u32 = 3;
+    let cluster = start::cluster(3, &[]);
+    let leader = cluster.leader().await;
+    let mut holder = LeaseClient::new(cluster.channel(leader));
+    let mut other = LeaseClient::new(cluster.channel((leader + 1) % 3));
+    grant(&mut holder, 1, TTL.into()).await;
+    let mut threads = stall::threads(cluster.pid(leader).expect("it runs")).expect("its threads");
+    threads.retain(|(_, name)| name == "consensus");
+    let mut renewed = Instant::now();
+    assert_eq!(renew(&mut holder, 1).await.expect("an answer"), i64::from(TTL));
+    let _stall = Stall::of(&Vec::from_iter(threads.iter().map(|(id, _)| *id))).expect("a stall");
+    let renewing = async {
+        loop {
+            let begun = Instant::now();
+            let answer = tokio::time::timeout(Duration::from_millis(300), renew(&mut holder, 1));
+            if matches!(answer.await, Ok(Ok(1..))) {
+                renewed = begun;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let request = pb::LeaseTimeToLiveRequest { id: 1, keys: false };
+    let ending = eventually_async("the next leader ends it", async || {
+        other.lease_time_to_live(request).await.is_ok_and(|answer| answer.get_ref().ttl < 0)
+    });
+    tokio::select! {
+        () = renewing => {}
+        _ = ending => {}
+    }
+    assert!(renewed.elapsed().as_secs() >= TTL.into(), "renewed {:?} ago", renewed.elapsed());
+    let status = calls::try_status(&cluster.channel(leader)).await.expect("a status");
+    assert_eq!(status.leader, 0, "it knows no leader any more");
+}
+
+/// A follower that still heard the leader without a quorum took over times that had run on.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn time_without_a_quorum_counts_against_no_lease() {
+    const TTL: i64 = 600;
+    const OUTAGE: Duration = Duration::from_secs(12);
+    let cluster = start::cluster(5, &[]);
+    let leader = cluster.leader().await;
+    let [heir, rest @ ..] = [1, 2, 3, 4].map(|step| (leader + step) % 5);
+    let mut leases = LeaseClient::new(cluster.channel(heir));
+    let granted = Instant::now();
+    grant(&mut leases, 1, TTL).await;
+    // So much of it is used up that a restart differs from the former leader's time.
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    let mut outages = Duration::ZERO;
+    let mut is_in_time = async || {
+        outages += OUTAGE;
+        has_at_most(&mut leases, 1, TTL - 4).await;
+        let left = left(&mut leases, 1).await;
+        let served = (granted.elapsed() - outages).as_secs().cast_signed();
+        assert!(left + served >= TTL - 2, "{left} s are left after {served} s with a quorum");
+    };
+    rest.iter().for_each(|member| cluster.pause(*member));
+    tokio::time::sleep(OUTAGE).await;
+    cluster.pause(leader);
+    rest[..2].iter().for_each(|member| cluster.resume(*member));
+    cluster.leader().await;
+    [leader, rest[2]].iter().for_each(|member| cluster.resume(*member));
+    is_in_time().await;
+    // Now nobody runs who could see that the quorum is gone.
+    (0..5).for_each(|member| cluster.pause(member));
+    tokio::time::sleep(OUTAGE).await;
+    (0..5).for_each(|member| cluster.resume(member));
+    is_in_time().await;
 }
 
 mod slow {

@@ -93,6 +93,21 @@ async fn a_reset_connection_fails_no_write_and_none_applies_twice() {
     assert_eq!(ledger.check(&cluster.endpoint(leader)).await, Ok(()));
 }
 
+/// Two followers had no connection for entries, so that a failover needed the name server.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failover_needs_no_new_connection() {
+    let (mut cluster, proxies) = Proxy::start_cluster(&kelson_binary(), 3, &[]).await;
+    cluster.wait_for_version();
+    // Members ask each other once a second, and connect after the first answer.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let leader = cluster.leader().await;
+    proxies.iter().for_each(Proxy::refuse);
+    cluster.kill(leader);
+    for step in [1, 2] {
+        Ledger::default().write_once(&cluster.endpoint((leader + step) % 3)).await;
+    }
+}
+
 /// Returns the leader too. With this election timeout, a follower probes its leader's host within
 /// 1.25 s, and gives it up after 2.05 s.
 fn cluster_that_probes_its_leader() -> (Cluster, usize) {

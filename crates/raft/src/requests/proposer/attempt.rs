@@ -110,8 +110,9 @@ impl Attempt {
         leader: u64,
         unsettled: &Unsettled,
     ) -> Result<(), ProposeError> {
+        let encoded = self.batch.encode_to_vec();
         let send = |is_repeat| {
-            let batch = bind(Binding { term: self.term, is_repeat }, &self.batch);
+            let batch = bind(Binding { term: self.term, is_repeat }, &encoded);
             forwarder.forward_batch(leader, batch, Some(unsettled.number()))
         };
         match send(false).await {
@@ -126,11 +127,10 @@ impl Attempt {
             if !self.proposer.waiters.has_any(&ids) {
                 return Ok(());
             }
-            // No refusal is final now, because the first copy may be in the log or on its way.
             match send(true).await {
-                Ok(()) => return Ok(()),
+                Err(ProposeError::Unknown(_)) => {}
                 Err(ProposeError::NotProposed(Error::NotCapable)) => return Err(UNKNOWN),
-                Err(_) => {}
+                outcome => return outcome,
             }
         }
     }

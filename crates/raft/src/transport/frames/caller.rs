@@ -19,7 +19,7 @@ use tonic::metadata::MetadataMap;
 
 use super::codec::{self, Frame, Reader};
 use super::{FRAMES, SERVICE, Timing, until_connected, with_keepalives};
-use crate::core::connect::PeerIo;
+use crate::core::connect::{PeerIo, authority_of};
 use crate::peers::Peers;
 use crate::peers::credentials::SENDER;
 
@@ -49,11 +49,12 @@ impl Move {
         Self::prepare(requests, sender, async move { peers.connect(member).await }, timing)
     }
 
-    /// Also returns the requests for the gRPC call. `connecting` opens a connection to its receiver.
+    /// Also returns the requests for the gRPC call. `connecting` opens a connection to its receiver, and
+    /// names its URL.
     pub(super) fn prepare<T: Message + 'static>(
         requests: BoxStream<'static, T>,
         sender: u64,
-        connecting: impl Future<Output = io::Result<Box<dyn PeerIo>>> + Send + 'static,
+        connecting: impl Future<Output = io::Result<(Box<dyn PeerIo>, String)>> + Send + 'static,
         timing: Timing,
     ) -> (Self, impl Stream<Item = T> + Send + 'static) {
         let (token, offered) = oneshot::channel::<String>();
@@ -124,12 +125,12 @@ impl Moved {
 }
 
 async fn upgrade(
-    connection: Box<dyn PeerIo>,
+    (connection, url): (Box<dyn PeerIo>, String),
     sender: u64,
     token: &str,
 ) -> io::Result<TokioIo<Upgraded>> {
     let request = Request::get(format!("/{SERVICE}/{token}"))
-        .header(header::HOST, "member")
+        .header(header::HOST, authority_of(&url).as_str())
         .header(header::CONNECTION, "upgrade")
         .header(header::UPGRADE, FRAMES)
         .header(SENDER, format!("{sender:x}"));

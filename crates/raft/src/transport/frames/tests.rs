@@ -97,7 +97,8 @@ impl Echo {
         });
         tokio::spawn(serve(far, offers.clone(), network));
         let (requests, waiting) = mpsc::unbounded();
-        let connecting = async { io::Result::Ok(Box::new(near) as Box<dyn PeerIo>) };
+        let connecting =
+            async { io::Result::Ok((Box::new(near) as Box<dyn PeerIo>, String::new())) };
         let (to_frames, waiting) = Move::prepare(waiting.boxed(), 1, connecting, timing);
         let over_grpc = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&over_grpc);

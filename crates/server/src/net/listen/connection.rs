@@ -86,7 +86,7 @@ where
         let handshake = async {
             // This cannot fail, because the semaphore is never closed.
             let _permit = self.handshakes.acquire().await;
-            TlsAcceptor::from(tls.current()).accept(stream).await
+            TlsAcceptor::from(tls.current().await).accept(stream).await
         };
         let rejected = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok(stream)) => match self.check(&stream, address).await {
