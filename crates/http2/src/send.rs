@@ -147,12 +147,6 @@ impl<T: Default> Connection<T> {
         self.streams.get(&stream).map_or(0, |known| known.queue.len())
     }
 
-    /// Whether the client keeps the window of this very stream closed.
-    #[must_use]
-    pub fn is_shut(&self, stream: u32) -> bool {
-        self.streams.get(&stream).is_some_and(|known| self.window_initial + known.credit <= 0)
-    }
-
     /// Bytes of bodies that the client has accepted so far.
     #[must_use]
     pub fn sent(&self) -> u64 {

@@ -182,6 +182,8 @@ pub(crate) struct ConnectionBudget {
     pub(crate) has_login: AtomicBool,
     /// The client has sent or taken a part of a message since the last tick.
     pub(super) has_moved: AtomicBool,
+    /// How often it has done so.
+    moves: AtomicU64,
     pub(super) silent_ticks: AtomicU64,
     /// Closes the connection; `None` if there is none.
     pub(super) closing: Option<Arc<Notify>>,
@@ -197,6 +199,7 @@ impl ConnectionBudget {
     /// Notes that the client has sent or taken a part of a message.
     pub(crate) fn note_progress(&self) {
         self.has_moved.store(true, Relaxed);
+        self.moves.fetch_add(1, Relaxed);
     }
 
     /// Whether the connection holds more than any may.
@@ -231,6 +234,26 @@ impl ConnectionBudget {
         purpose: Use,
         bytes: usize,
     ) -> Result<Reservation, Status> {
+        self.wait(purpose, bytes, false).await
+    }
+
+    /// The same for a stream, whose client may read others first. It waits as long as the connection moves.
+    ///
+    /// # Errors
+    /// A refusal, after [`WAIT_MAX`] without progress.
+    pub(crate) async fn wait_in_turn(
+        self: &Arc<Self>,
+        bytes: usize,
+    ) -> Result<Reservation, Status> {
+        self.wait(Use::Response, bytes, true).await
+    }
+
+    async fn wait(
+        self: &Arc<Self>,
+        purpose: Use,
+        bytes: usize,
+        is_patient: bool,
+    ) -> Result<Reservation, Status> {
         let mut reservation = self.reserve(purpose);
         if reservation.try_set(bytes) {
             return Ok(reservation);
@@ -245,7 +268,19 @@ impl ConnectionBudget {
             }
             reservation
         };
-        Job::spawn(tokio::time::timeout(WAIT_MAX, room)).await?.map_err(|_| self.budget.refuse())
+        let this = Arc::clone(self);
+        let in_time = async move {
+            let mut room = std::pin::pin!(room);
+            loop {
+                let moves = this.moves.load(Relaxed);
+                match tokio::time::timeout(WAIT_MAX, &mut room).await {
+                    Ok(reservation) => return Ok(reservation),
+                    Err(_) if is_patient && this.moves.load(Relaxed) != moves => {}
+                    Err(_) => return Err(this.budget.refuse()),
+                }
+            }
+        };
+        Job::spawn(in_time).await?
     }
 }
 

@@ -99,9 +99,6 @@ pub(crate) struct Blockage {
     pub(crate) task: Waker,
     /// Bytes in its send queue.
     pub(crate) queued: usize,
-    /// The client has closed the window of this stream. Otherwise the stream only waits for its turn,
-    /// and is not silent as long as its connection moves.
-    pub(crate) is_shut: bool,
 }
 
 /// How the response gets on.

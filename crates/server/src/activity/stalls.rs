@@ -134,8 +134,8 @@ impl Stalls {
             && !call.is_read_ahead();
         let flow = &mut notes.flow;
         flow.blocked_ticks = flow.blocked.as_ref().and(flow.blocked_ticks).map(|ticks| ticks + 1);
-        let is_shut = flow.blocked.as_ref().is_some_and(|blocked| blocked.is_shut);
-        let is_silent = is_shut || !call.connection_budget.has_moved.load(Relaxed);
+        // A client that reads another stream of the connection may come to this one later.
+        let is_silent = !call.connection_budget.has_moved.load(Relaxed);
         flow.silent_ticks = if is_silent { flow.silent_ticks + 1 } else { 0 };
         flow.pinned_ticks =
             if is_watch && !delays { 0 } else { flow.pinned_ticks + u32::from(delays) };
@@ -211,11 +211,11 @@ mod tests {
     use crate::activity::budget::Use;
 
     /// The tick at which a response ends whose client takes a chunk at every `interval`.
-    fn ends_at(is_shut: bool, interval: u32, prepare: impl Fn(&Activity, &Call)) -> Option<u32> {
+    fn ends_at(interval: u32, prepare: impl Fn(&Activity, &Call)) -> Option<u32> {
         let activity = Activity { budget: Arc::new(Budget::new(512 << 20)), ..Activity::default() };
         let call = activity.begin(&Arc::default(), |_| None);
         call.notes().response = call.connection_budget.try_reserve(Use::Response, 50 << 20);
-        let blockage = || Blockage { task: Waker::noop().clone(), queued: 1, is_shut };
+        let blockage = || Blockage { task: Waker::noop().clone(), queued: 1 };
         (1..5000).find(|tick| {
             prepare(&activity, &call);
             if tick % interval == 0 {
@@ -228,7 +228,6 @@ mod tests {
     }
 
     fn shortage(_: &Activity, call: &Call) {
-        call.connection_budget.note_progress();
         let second = call.connection_budget.try_reserve(Use::Response, usize::MAX);
         assert!(second.is_some(), "one response makes no other one wait");
         assert!(call.connection_budget.try_reserve(Use::Response, 64 << 20).is_none());
@@ -241,10 +240,14 @@ mod tests {
 
     #[test]
     fn only_a_silent_response_ends_and_only_if_memory_is_lacking() {
-        assert_eq!(ends_at(true, u32::MAX, |_, _| ()), None);
-        assert_eq!(ends_at(true, u32::MAX, shortage), Some(SILENT_TICKS));
-        assert_eq!(ends_at(true, SILENT_TICKS - 1, shortage), None);
-        assert_eq!(ends_at(false, u32::MAX, shortage), None, "it waits for its turn");
+        assert_eq!(ends_at(u32::MAX, |_, _| ()), None);
+        assert_eq!(ends_at(u32::MAX, shortage), Some(SILENT_TICKS));
+        assert_eq!(ends_at(SILENT_TICKS - 1, shortage), None);
+        let reads_another = |activity: &Activity, call: &Call| {
+            call.connection_budget.note_progress();
+            shortage(activity, call);
+        };
+        assert_eq!(ends_at(u32::MAX, reads_another), None, "it waits for its turn");
     }
 
     #[test]
@@ -253,7 +256,7 @@ mod tests {
         let call = activity.begin(&Arc::default(), |_| None);
         compaction(&activity, &call);
         call.connection_budget.note_progress();
-        let blockage = || Blockage { task: Waker::noop().clone(), queued: 1, is_shut: false };
+        let blockage = || Blockage { task: Waker::noop().clone(), queued: 1 };
         let blocked = (0..5000).take_while(|_| !activity.stalls.block(&call, blockage()));
         let ticks = blocked.map(|_| activity.tick(0, false)).count();
         assert_eq!(ticks, PINNED_SILENT_TICKS as usize + 1);
@@ -269,25 +272,25 @@ mod tests {
                 *call.notes().watch.get_or_insert_default().pinned.lock() = pinned.clone();
                 activity.stalls.compacted.store(6, Relaxed);
             };
-            assert_eq!(ends_at(true, u32::MAX, watch), end);
+            assert_eq!(ends_at(u32::MAX, watch), end);
         }
     }
 
     #[test]
     fn a_response_delays_a_compaction_for_a_limited_time() {
-        assert_eq!(ends_at(true, u32::MAX, compaction), Some(PINNED_SILENT_TICKS));
-        assert_eq!(ends_at(true, 2, compaction), Some(PINNED_TICKS));
-        assert_eq!(ends_at(true, u32::MAX, |_, call| call.notes().pinned = Some(5)), None);
+        assert_eq!(ends_at(u32::MAX, compaction), Some(PINNED_SILENT_TICKS));
+        assert_eq!(ends_at(2, compaction), Some(PINNED_TICKS));
+        assert_eq!(ends_at(u32::MAX, |_, call| call.notes().pinned = Some(5)), None);
         let read_ahead = |activity: &Activity, call: &Call| {
             compaction(activity, call);
             *call.listings_read.lock() = vec![Arc::new(AtomicBool::new(true))];
         };
-        assert_eq!(ends_at(true, u32::MAX, read_ahead), None);
+        assert_eq!(ends_at(u32::MAX, read_ahead), None);
         let without_space = |activity: &Activity, call: &Call| {
             compaction(activity, call);
             call.takes_chunks.store(true, Relaxed);
             activity.stalls.is_out_of_space.store(true, Relaxed);
         };
-        assert_eq!(ends_at(true, 2, without_space), Some(1));
+        assert_eq!(ends_at(2, without_space), Some(1));
     }
 }

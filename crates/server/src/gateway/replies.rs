@@ -201,7 +201,7 @@ async fn pump(
         let mut sending = pin!(sender.send(text));
         let is_sent = poll_fn(|context| {
             let sent = sending.as_mut().poll(context).map(|sent| sent.is_ok());
-            let blockage = Blockage { task: context.waker().clone(), queued, is_shut: false };
+            let blockage = Blockage { task: context.waker().clone(), queued };
             if sent.is_pending() && activity.stalls.block(&call, blockage) {
                 Poll::Ready(false)
             } else {

@@ -103,8 +103,7 @@ fn read_chunk(
             let (needed, range) = blocking.run(measure).await??;
             if reservation.bytes() < COPIES * needed {
                 drop(reservation);
-                reservation =
-                    call.connection_budget.wait_for(Use::Response, COPIES * needed).await?;
+                reservation = call.connection_budget.wait_in_turn(COPIES * needed).await?;
             }
             bytes = CHUNK;
             kept = reservation.bytes();

@@ -217,6 +217,8 @@ async fn streams_that_are_read_in_turn_all_complete() {
             keys += part.range_response.unwrap_or_default().kvs.len();
         }
         assert_eq!(keys, 30);
+        // The last stream waits for twice as long as a silent client may.
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 

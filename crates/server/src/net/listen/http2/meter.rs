@@ -168,9 +168,7 @@ impl Meter {
             return SendState::Wait;
         };
         let queued = connection.queued_on(stream);
-        let is_shut = connection.is_shut(stream);
-        if !accounting.activity.stalls.block(call, Blockage { task: task.clone(), queued, is_shut })
-        {
+        if !accounting.activity.stalls.block(call, Blockage { task: task.clone(), queued }) {
             return SendState::Wait;
         }
         // Clients see Unavailable, after which they resume a watch or repeat a list that was in the way of
