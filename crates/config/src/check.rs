@@ -261,13 +261,20 @@ fn check_words(config: &Config) -> Result<(), String> {
             )
         },
     )?;
-    one_of("discovery-fallback", &config.discovery_fallback, &["exit"])?;
+    one_of("discovery-fallback", &config.discovery_fallback, &["exit", "proxy"])?;
     one_of("metrics", &config.metrics, &["basic", "extensive"])?;
-    one_of("logger", &config.logger, &["zap"])?;
+    one_of("logger", &config.logger, &["zap", "capnslog"])?;
     one_of("log-format", &config.log_format, &["json", "console"])?;
     let levels = ["debug", "info", "warn", "error", "dpanic", "panic", "fatal"];
     one_of("log-level", &config.log_level, &levels)?;
-    one_of("backend-bbolt-freelist-type", &config.backend_bbolt_freelist_type, &["map", "array"])?;
+    // The flag's default in etcd 3.4 is empty.
+    if !config.backend_bbolt_freelist_type.is_empty() {
+        one_of(
+            "backend-bbolt-freelist-type",
+            &config.backend_bbolt_freelist_type,
+            &["map", "array"],
+        )?;
+    }
     if !(4..=31).contains(&config.bcrypt_cost) {
         return Err(format!("--bcrypt-cost must be 4 to 31 (set to {})", config.bcrypt_cost));
     }

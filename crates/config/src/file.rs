@@ -102,12 +102,6 @@ impl ConfigFile<'_> {
     /// Sets the flag `name` from the value of the key at `path`.
     fn take(&mut self, name: &str, path: &str, node: &Node) -> Result<(), String> {
         let line = node.line;
-        // etcd accepts this flag only on the command line, and its sample config file sets it to a
-        // value that the flag refuses.
-        if name == "discovery-fallback" {
-            self.settings.notices.push(Notice::unknown_key(name));
-            return Ok(());
-        }
         if !is_known(name) {
             return self.report_unknown(name, line);
         }

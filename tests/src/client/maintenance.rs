@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
-use kelson_api::health::{HealthCheckRequest, health_client::HealthClient};
+use kelson_api::health::{HealthCheckRequest, HealthListRequest, health_client::HealthClient};
 use pb::cluster_client::ClusterClient;
 use pb::maintenance_client::MaintenanceClient;
 use tonic::Status;
@@ -84,6 +84,12 @@ impl Session {
                 let mut health = HealthClient::new(self.auth_channel());
                 let answer = health.check(HealthCheckRequest { service }).await?.into_inner();
                 vec![format!("{:?}", answer.status())]
+            }
+            "healthlist" => {
+                let answer =
+                    HealthClient::new(self.auth_channel()).list(HealthListRequest {}).await?;
+                let statuses = answer.into_inner().statuses.into_iter();
+                statuses.map(|(service, it)| format!("{service:?} {:?}", it.status())).collect()
             }
             "members" => {
                 let linearizable = words.is_empty();

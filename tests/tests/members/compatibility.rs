@@ -1,11 +1,13 @@
 //! tests/COVERAGE.md lists etcd's whole API and names a test for each part. These tests check that
 //! it has every method, message and field of proto/etcd, and that every test that it names exists.
+//! Where the releases of etcd differ, so that no golden script can tell, the answer is checked here.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use kelson_api::ETCD_DESCRIPTORS;
+use kelson_api::{ETCD_DESCRIPTORS, etcdserverpb as pb};
 use kelson_tests::binaries::root;
+use kelson_tests::{calls, request, start};
 use prost_reflect::DescriptorPool;
 
 fn page() -> String {
@@ -125,4 +127,36 @@ fn every_test_exists() {
         }
     }
     assert!(found > 300, "only {found} tests were found");
+}
+
+/// etcd 3.7 leaves the lease out. Vitess tells held locks by it.
+#[tokio::test]
+async fn keys_only_keeps_the_lease_as_before_etcd_3_7() {
+    let mut member = start::member(&[]);
+    let channel = member.channel();
+    let leases = [calls::grant(&channel, 600).await, 0, calls::grant(&channel, 600).await];
+    for lease in leases {
+        calls::put(&channel, request::leased("lock", "holder", lease)).await;
+    }
+    // After the restart, only the disk has the older rows.
+    for _ in 0..2 {
+        for (revision, lease) in (2..).zip(leases) {
+            for (range, min_mod_revision) in
+                [(request::get("lock"), 0), (request::range("a", "z"), 1)]
+            {
+                let range =
+                    pb::RangeRequest { keys_only: true, revision, min_mod_revision, ..range };
+                let mut kv = pb::kv_client::KvClient::new(member.channel());
+                // A stream takes no filter.
+                let unfiltered = pb::RangeRequest { min_mod_revision: 0, ..range.clone() };
+                let mut parts = kv.range_stream(unfiltered).await.expect("a stream").into_inner();
+                let part = parts.message().await.expect("a part").and_then(|it| it.range_response);
+                for answer in [calls::range(&member.channel(), range).await, part.expect("keys")] {
+                    assert_eq!((answer.kvs[0].lease, answer.kvs[0].value.len()), (lease, 0));
+                }
+            }
+        }
+        member.stop();
+        member.spawn();
+    }
 }

@@ -87,8 +87,8 @@ pub(super) fn cluster_flags() -> Vec<Flag> {
         flag!(
             "discovery-fallback",
             discovery_fallback,
-            Full,
-            "What to do when discovery fails: exit."
+            Never("a member whose discovery fails exits, because etcd 2's proxy is gone"),
+            "What to do when discovery fails: exit or proxy."
         ),
         flag!(
             "strict-reconfig-check",

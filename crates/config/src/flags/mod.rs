@@ -76,8 +76,10 @@ pub(super) const DEPRECATED: [(&str, &str); 2] = [
 ];
 
 /// Flags that accept only certain words, although they have no effect.
-pub(super) const CHOICES: [(&str, &[&str]); 1] =
-    [("v2-deprecation", &["write-only", "write-only-skip-check", "write-only-drop-data", "gone"])];
+pub(super) const CHOICES: [(&str, &[&str]); 1] = [(
+    "v2-deprecation",
+    &["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"],
+)];
 
 /// All flags, in the order of `--help`.
 pub static FLAGS: LazyLock<Vec<Flag>> = LazyLock::new(|| {

@@ -48,7 +48,12 @@ pub(super) fn observability_flags() -> Vec<Flag> {
             Full,
             "Let other machines log in to /status without TLS."
         ),
-        flag!("logger", logger, Full, "zap is the only one."),
+        flag!(
+            "logger",
+            logger,
+            Never("lines have the form of --log-format"),
+            "zap, or capnslog of etcd 3.4."
+        ),
         flag!("log-outputs", log_outputs, Full, "stdout, stderr, default or file names."),
         flag!("log-level", log_level, Full, "debug, info, warn, error, panic or fatal."),
         flag!("log-format", log_format, Full, "json or console."),

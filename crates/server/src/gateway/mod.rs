@@ -193,7 +193,7 @@ impl Gateway {
 
     /// The whole response as lines, whether the method returns a stream or not.
     fn lines(self, route: &'static Route, headers: HeaderMap, chunks: BodyChunks) -> Texts {
-        let response = async move { self.begin(route, &headers, chunks, false).await };
+        let response = async move { self.begin(route, &headers, chunks, true).await };
         stream::once(response)
             .flat_map(|response| match response {
                 Err(status) => one_line(Text::whole(json::of_status(&status))),

@@ -1,5 +1,5 @@
 //! The response of a call as JSON, in parts that are made as the client reads. Where each part is a chunk
-//! of HTTP/1.1, a line of a stream is one part, as in etcd: clients parse each chunk by itself.
+//! of HTTP/1.1 or a frame of a WebSocket, a line is one part, as in etcd: clients parse each by itself.
 
 use std::future::poll_fn;
 use std::pin::pin;

@@ -1,21 +1,24 @@
 //! The JSON gateway over WebSocket: each message from the client is a chunk of the request body,
-//! and each line of the response is one text message. This is for browsers, which can neither send
+//! and each line of the response is one text message in one frame. This is for browsers, which can neither send
 //! a body in chunks nor set headers: the auth token comes as a subprotocol or in a cookie.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
+use super::transcode::Text;
 use super::{BodyChunks, Texts};
 use crate::activity::budget::CHUNK;
 use crate::net::listen::HttpResponse;
@@ -111,49 +114,54 @@ pub(super) async fn run<F>(
         .write_buffer_size(0)
         .max_message_size(Some(message_bytes_max))
         .max_frame_size(Some(message_bytes_max));
-    let socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
-    let (mut outgoing, mut incoming) = socket.split();
+    let mut socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
     let (chunks, waiting) = mpsc::channel::<Bytes>(WAITING_MAX);
     let mut lines = serve(ReceiverStream::new(waiting).boxed());
-    let read = async move {
-        while let Some(Ok(message)) = incoming.next().await {
-            if !matches!(message, Message::Text(_) | Message::Binary(_)) {
-                continue;
-            }
-            let mut chunk = message.into_data().to_vec();
-            // Keeps this JSON value apart from the next one.
-            chunk.push(b'\n');
-            if chunks.send(chunk.into()).await.is_err() {
-                // The service reads no more requests, but its response may continue until the
-                // client disconnects.
-                continue;
-            }
-        }
-    };
-    let write = async move {
+    let relay = async {
         let mut is_first = true;
-        while let Some(line) = lines.next().await {
-            let Ok(line) = line else { return };
-            // In fragments, because tungstenite keeps a buffer of its longest frame.
-            let text = line.json.trim_end_matches('\n').as_bytes();
-            for (number, fragment) in text.chunks(CHUNK).enumerate() {
-                let kind = OpCode::Data(if is_first { Data::Text } else { Data::Continue });
-                let is_last = line.is_last && (number + 1) * CHUNK >= text.len();
-                let frame = Frame::message(fragment.to_vec(), kind, is_last);
-                is_first = is_last;
-                if outgoing.send(Message::Frame(frame)).await.is_err() {
-                    return;
+        loop {
+            // If the service reads no more requests, its response may still go on.
+            let reading = async { (chunks.reserve().await.ok(), socket.next().await) };
+            tokio::select! {
+                (room, message) = reading => {
+                    let message = message?.ok()?;
+                    if let (Some(room), Message::Text(_) | Message::Binary(_)) = (room, &message) {
+                        // The end of the line keeps this JSON value apart from the next one.
+                        room.send([&message.into_data()[..], b"\n"].concat().into());
+                    }
+                }
+                line = lines.next() => {
+                    let Some(line) = line else { break };
+                    let line = line.ok()?;
+                    write_frame(&mut socket, &line, is_first).await?;
+                    is_first = line.is_last;
                 }
             }
         }
-        let _already_gone = outgoing.send(Message::Close(None)).await;
-        let _already_gone = outgoing.close().await;
+        socket.close(None).await.ok()
     };
     tokio::select! {
-        () = read => {}
-        () = write => {}
+        _ = relay => {}
         () = closing.notified() => {}
     }
+}
+
+/// Writes past tungstenite, which would copy the text and keep a buffer of that size. `None` if the client is gone.
+async fn write_frame(
+    socket: &mut WebSocketStream<TokioIo<Upgraded>>,
+    part: &Text,
+    is_first: bool,
+) -> Option<()> {
+    // The answer to a ping may be half written.
+    socket.flush().await.ok()?;
+    let text = part.json.trim_end_matches('\n').as_bytes();
+    let opcode = OpCode::Data(if is_first { Data::Text } else { Data::Continue });
+    let mut head = Vec::new();
+    let header = FrameHeader { is_final: part.is_last, opcode, ..FrameHeader::default() };
+    header.format(text.len() as u64, &mut head).ok()?;
+    let stream = socket.get_mut();
+    stream.write_all_buf(&mut Buf::chain(&head[..], text)).await.ok()?;
+    stream.flush().await.ok()
 }
 
 #[cfg(test)]

@@ -111,7 +111,7 @@ const METHODS: &[(&str, &[(&str, &str)])] = &[
             ("RoleRevokePermission", UNARY),
         ],
     ),
-    ("grpc.health.v1.Health", &[("Check", UNARY), ("Watch", SERVER_STREAM)]),
+    ("grpc.health.v1.Health", &[("Check", UNARY), ("List", UNARY), ("Watch", SERVER_STREAM)]),
 ];
 
 /// Methods whose metrics appear with their first call.

@@ -7,7 +7,9 @@ use futures::{Stream, StreamExt};
 use kelson_api::Error;
 use kelson_api::health::health_check_response::ServingStatus;
 use kelson_api::health::health_server::Health;
-use kelson_api::health::{HealthCheckRequest, HealthCheckResponse};
+use kelson_api::health::{
+    HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
+};
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
@@ -41,6 +43,15 @@ impl Health for HealthService {
             return Err(Error::UnknownHealthService.into());
         }
         Ok(Response::new(response(ServingStatus::Serving)))
+    }
+
+    async fn list(
+        &self,
+        request: Request<HealthListRequest>,
+    ) -> Result<Response<HealthListResponse>, Status> {
+        let (_caller, _) = self.admission.admit(request)?;
+        let statuses = [(String::new(), response(ServingStatus::Serving))].into();
+        Ok(Response::new(HealthListResponse { statuses }))
     }
 
     async fn watch(

@@ -199,7 +199,7 @@ impl Listing {
         let needs_values = !self.request.keys_only;
         let is_known = |row: &FoundRow| match row {
             FoundRow::Newest(entry) => !entry.is_only_on_disk() || !needs_values,
-            FoundRow::Older { .. } => !needs_values && row.without_value().is_some(),
+            FoundRow::Older { .. } => false,
         };
         // The values are read at once, because the page cache may drop them.
         if self.found.iter().all(is_known) {

@@ -158,14 +158,11 @@ pub(crate) fn needs_values(request: &RangeRequest) -> bool {
     !request.keys_only || request.sort_target == SortTarget::Value as i32
 }
 
-/// Clears the fields that a request with `keys_only` does not get. As in etcd 3.7 these include the
-/// lease, unless the request sorts by value.
+/// Clears the value for a request with `keys_only`. The lease stays, as in etcd 3.4 to 3.6: programs tell held
+/// locks by it.
 pub(crate) fn clear_unrequested(request: &RangeRequest, kv: &mut KeyValue) {
     if request.keys_only {
         kv.value.clear();
-        if request.sort_target != SortTarget::Value as i32 {
-            kv.lease = 0;
-        }
     }
 }
 

@@ -53,8 +53,8 @@ impl FoundRow {
         }
     }
 
-    /// The row without its value and perhaps its lease, if the index knows that much. The versions of a
-    /// key count up from its creation.
+    /// The row without its value and perhaps its lease, if the index knows that much: enough for the filters.
+    /// The versions of a key count up from its creation.
     pub(super) fn without_value(&self) -> Option<KeyValue> {
         let (Self::Newest(newest) | Self::Older { newest, .. }) = self;
         let kv = KeyValue { value: Bytes::new(), ..newest.key_value() };
@@ -75,11 +75,12 @@ impl FoundRow {
         needs_value: bool,
         wait: Wait,
     ) -> Result<KeyValue, RevisionKey> {
-        if !needs_value && let Some(kv) = self.without_value() {
-            return Ok(kv);
-        }
         match self {
+            Self::Newest(entry) if !needs_value => {
+                Ok(KeyValue { value: Bytes::new(), ..entry.key_value() })
+            }
             Self::Newest(entry) => entry.in_memory(wait).ok_or_else(|| entry.at()),
+            // The index does not know the lease of such a row.
             Self::Older { at, successor, .. } => state.feed.replaced_by(*successor).ok_or(*at),
         }
     }

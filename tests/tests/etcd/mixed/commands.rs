@@ -350,7 +350,7 @@ impl Client {
                 let (key, range_end) = self.range();
                 let is_past = self.reads_the_past && self.random.bool();
                 let revision = if is_past { self.some_revision() } else { 0 };
-                Request::RequestRange(pb::RangeRequest {
+                let mut range = pb::RangeRequest {
                     key,
                     range_end,
                     revision,
@@ -360,7 +360,10 @@ impl Client {
                     count_only: self.rarely(),
                     keys_only: self.rarely(),
                     ..Default::default()
-                })
+                };
+                // Otherwise etcd 3.7 leaves the leases out.
+                range.keys_only &= range.sort_target() == pb::range_request::SortTarget::Value;
+                Request::RequestRange(range)
             }
         };
         pb::RequestOp { request: Some(request) }

@@ -15,7 +15,7 @@ use kelson_tests::frames::{RawClient, call_often, head, put};
 use kelson_tests::metrics::{highest_memory, memory, metrics};
 use kelson_tests::tools::kelson_at;
 use kelson_tests::watch::all_from;
-use kelson_tests::{request, run, start};
+use kelson_tests::{calls, request, run, start};
 use pb::kv_client::KvClient;
 use pb::range_request::SortOrder;
 use pb::request_op::Request;
@@ -518,6 +518,25 @@ fn watch_over_websocket(server: &Member) -> (TcpStream, Vec<u8>) {
     let socket = websocket(server, "/v3/watch", create);
     let [_created, event] = [(); 2].map(|()| read_message(&socket, Duration::ZERO));
     (socket, event)
+}
+
+/// Simple clients take each frame for a message.
+#[test]
+fn an_event_comes_in_one_frame_of_a_websocket_as_from_etcd() {
+    let server = start::member(&[]);
+    let mut socket = websocket(&server, "/v3/watch", r#"{"create_request":{"key":"azA="}}"#);
+    read_message(&socket, Duration::ZERO);
+    for len in [13_000, 100_000, 1_000_000] {
+        run(async { calls::put(&server.channel(), request::put("k0", vec![b'v'; len])).await });
+        let mut first = [0];
+        socket.peek(&mut first).expect("an event");
+        assert_eq!(first, [0x81], "text, and the last frame, for {len} bytes");
+        assert!(read_message(&socket, Duration::ZERO).len() > len);
+    }
+    socket.write_all(&[0x89, 0x80, 0, 0, 0, 0]).expect("a ping");
+    let mut pong = [0; 2];
+    socket.read_exact(&mut pong).expect("an answer");
+    assert_eq!(pong, [0x8a, 0]);
 }
 
 const LIST_IN_JSON: &str = r#"{"key":"aw==","range_end":"bA=="}"#;

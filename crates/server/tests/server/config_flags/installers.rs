@@ -238,7 +238,26 @@ fn a_sample_file_of_etcd_may_name_the_proxy_that_is_gone() {
     let loaded = from_file("name: m1\ndiscovery-fallback: 'proxy'\n").expect("accepted");
     assert_eq!(loaded.config.name, "m1");
     assert!(loaded.notices.iter().any(|notice| notice.value == "discovery-fallback"));
-    assert_eq!(failure(&["--discovery-fallback=proxy"]).exit_code(), 1);
+}
+
+/// Installers spell out the defaults of the release that they were written for.
+#[test]
+fn the_defaults_of_etcd_3_4_and_3_5_are_accepted_from_each_source() {
+    for (name, value) in [
+        ("discovery-fallback", "proxy"),
+        ("v2-deprecation", "not-yet"),
+        ("logger", "capnslog"),
+        ("debug", "false"),
+        ("log-package-levels", ""),
+        ("log-output", "default"),
+        ("experimental-backend-bbolt-freelist-type", "array"),
+        ("experimental-backend-bbolt-freelist-type", ""),
+    ] {
+        parse(&[&format!("--{name}={value}")], &[]).expect(name);
+        let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+        parse(&[], &[(&variable, value)]).expect(name);
+        from_file(&format!("{name}: '{value}'\n")).expect(name);
+    }
 }
 
 #[test]

@@ -96,9 +96,9 @@ fn flags_that_etcd_will_drop_say_so() {
               enforced, ignoring user input.";
     assert!(told.contains(&v2), "{told:?}");
     assert!(parse(&[], &[]).expect("accepted").notices.is_empty());
-    let refused = failure(&["--v2-deprecation=not-yet"]);
+    let refused = failure(&["--v2-deprecation=never"]);
     assert_eq!(refused.exit_code(), 2);
-    let text = "invalid value \"not-yet\" for flag -v2-deprecation: invalid value \"not-yet\"";
+    let text = "invalid value \"never\" for flag -v2-deprecation: invalid value \"never\"";
     assert_eq!(message(&refused), text);
 }
 

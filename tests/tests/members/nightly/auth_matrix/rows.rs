@@ -3,7 +3,7 @@
 use kelson_api::Message;
 use kelson_api::authpb::permission::Type;
 use kelson_api::etcdserverpb as pb;
-use kelson_api::health::HealthCheckRequest;
+use kelson_api::health::{HealthCheckRequest, HealthListRequest};
 use kelson_api::{v3electionpb as election, v3lockpb as lock};
 use kelson_tests::request::get;
 use pb::request_op::Request as Operation;
@@ -149,6 +149,7 @@ fn member_rows() -> Vec<Row> {
             .then(Code::FailedPrecondition),
         row("Maintenance/Downgrade", "", Rule::Root, downgrade).then(Code::InvalidArgument),
         row("/grpc.health.v1.Health/Check", "", Rule::Open, HealthCheckRequest::default()),
+        row("/grpc.health.v1.Health/List", "", Rule::Open, HealthListRequest {}),
         row("/grpc.health.v1.Health/Watch", "", Rule::Open, HealthCheckRequest::default()),
     ]
 }
