@@ -8,6 +8,8 @@
 //! - `nearest`: finds the name that a misspelled one stands for.
 //! - `encoding`: turns the bytes of a file into text.
 //! - `default_host`: the address of this machine that etcd would advertise.
+//! - `groups`: what the control groups of a process limit.
+//! - `memory`: the memory of a member, and the part for its keys.
 //! - `url`: listen and advertise URLs.
 //! - `value`: reads and shows the values of flags, as Go does.
 //! - `size`: sizes with units.
@@ -33,9 +35,11 @@ mod encoding;
 mod file;
 mod flags;
 mod gates;
+pub mod groups;
 mod interval;
 mod invalid;
 pub mod limits;
+pub mod memory;
 mod nearest;
 mod settings;
 mod size;

@@ -42,10 +42,13 @@ mod transport;
 
 pub use self::core::codec::DecodeError;
 pub use self::core::config::{CompletionHook, NodeConfig, Simulated, StartReport};
-pub use self::core::connect::{PeerConnector, PeerIo, channel_to, lazy_channel, plain_connector};
+pub use self::core::connect::{
+    PeerConnector, PeerIo, authority_of, channel_to, lazy_channel, plain_connector,
+};
 pub use self::core::epoch::epoch_of;
 pub use self::core::error::{SeedError, StartError, TakeoverError};
 pub use self::core::etcd_http::FROM_KELSON;
+pub use self::core::http2_probe::{Http2Answer, probe_http2};
 pub use self::core::identity::{bootstrap_member_id, cluster_id};
 pub use self::core::ids::{LogIndex, MemberId, Term};
 pub use self::core::names::member_name;

@@ -104,6 +104,10 @@ pub struct State {
     pub refused_by: BTreeMap<String, String>,
     /// Ids of the members that call it, although it cannot call them. Earlier versions have none.
     pub only_calling: Vec<String>,
+    /// The peer URLs that pass no HTTP/2, each with its answer. Earlier versions have none.
+    pub http1_proxies: Vec<String>,
+    /// How much of their room in memory its keys and leases take. Earlier versions do not tell it.
+    pub keys_memory_percent: Option<i64>,
     /// The usual time for a sync of the log in the last seconds.
     pub sync_ms: f64,
     /// For how long the disk has finished nothing although work waits.
@@ -367,6 +371,7 @@ impl Member {
                 HIDDEN.clone_into(reason);
             }
             state.refused_by.values_mut().for_each(|reason| HIDDEN.clone_into(reason));
+            state.http1_proxies.iter_mut().for_each(|proxy| HIDDEN.clone_into(proxy));
         }
     }
 

@@ -5,7 +5,6 @@
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `groups`: what the control groups of the process limit.
 //! - `metrics`: the metrics that code updates as events happen.
 //! - `events`: the record of what has happened, such as elections and starts.
 //! - `logging`: where the log goes, and its format.
@@ -41,7 +40,6 @@ mod former_paths;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod gateway;
-mod groups;
 pub mod http;
 mod lease;
 pub mod logging;

@@ -25,7 +25,7 @@ pub(super) struct Member {
 }
 
 impl Member {
-    fn urls(&self) -> Vec<String> {
+    pub(super) fn urls(&self) -> Vec<String> {
         let mut urls = self.peer_urls.clone().unwrap_or_default();
         urls.sort_unstable();
         urls
@@ -45,6 +45,15 @@ pub(super) struct Cluster {
     pub(super) reached: Vec<(Member, String)>,
     /// The release of this etcd.
     pub(super) release: Release,
+    /// The members that run etcd 3.5.
+    oldest: Vec<u64>,
+}
+
+impl Cluster {
+    /// With TLS, etcd 3.5 closes a connection for HTTP/2 without an answer.
+    pub(super) fn closes_http2(&self, member: &Member) -> bool {
+        self.oldest.contains(&member.id)
+    }
 }
 
 #[derive(Deserialize)]
@@ -153,7 +162,9 @@ pub(super) async fn check(
         );
     }
     releases(&own, &views, answers)?;
-    Ok(Cluster { members: own.members, reached, release })
+    let oldest = views.iter().filter(|(_, view)| view.versions.etcdserver.starts_with("3.5."));
+    let oldest = oldest.map(|(member, _)| member.id).collect();
+    Ok(Cluster { members: own.members, reached, release, oldest })
 }
 
 /// Asks at the listen URLs, for which a certificate need not be valid.

@@ -3,13 +3,15 @@
 //!
 //! `settings` finds etcd's settings, and `local` checks what they name on this machine. `cluster` asks the
 //! members, through `pages`, `inbound` sees whether they reach this one, and `keys` compares their hashes.
-//! `outlook` says what the migration costs. Each adds to the `answers`.
+//! `network` and `memory` try what Kelson needs beyond etcd. `outlook` says what the migration costs. Each adds to the `answers`.
 
 mod answers;
 mod cluster;
 mod inbound;
 mod keys;
 mod local;
+mod memory;
+mod network;
 mod outlook;
 mod pages;
 mod settings;
@@ -102,8 +104,10 @@ async fn check(matches: &ArgMatches, answers: &mut Answers) -> Result<(), Stop> 
     if let Some(callers) = &callers {
         inbound::check(&config, &cluster, callers, answers).await;
     }
+    network::check(&config, &dialer, &cluster, answers).await;
     let metrics = cluster::health(&config, given, answers).await?;
     keys::check(&cluster, &dialer, &metrics, answers).await;
+    memory::check(&config, matches.get_one("pid").copied(), &metrics, answers);
     outlook::check(&config, &location, &cluster, &metrics, answers);
     Ok(())
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use kelson_client::ask_for_page;
 use kelson_config::Url;
 use kelson_net::dial::Dialer;
+use kelson_raft::authority_of;
 use kelson_report::text::shortened;
 use serde::de::DeserializeOwned;
 
@@ -41,8 +42,11 @@ impl Page {
         body: &str,
         limit: Duration,
     ) -> Result<Self, String> {
-        Self::of(limit, async { ask_for_page(dialer.open(url).await?, "etcd", path, body).await })
-            .await
+        let host = authority_of(url);
+        Self::of(limit, async {
+            ask_for_page(dialer.open(url).await?, host.as_str(), path, body).await
+        })
+        .await
     }
 
     pub(super) fn is_ok(&self) -> bool {

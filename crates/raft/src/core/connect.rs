@@ -52,7 +52,7 @@ pub fn channel_to(
 }
 
 /// The host and port that calls to a peer URL name, because a proxy may route by them.
-pub(crate) fn authority_of(url: &str) -> Authority {
+pub fn authority_of(url: &str) -> Authority {
     let named = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
     let authority = named.and_then(|named| named.trim_end_matches('/').parse().ok());
     // The path of a socket is no host.

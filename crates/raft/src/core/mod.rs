@@ -12,6 +12,7 @@ pub(crate) mod epoch;
 pub(crate) mod error;
 pub(crate) mod etcd_entry;
 pub(crate) mod etcd_http;
+pub(crate) mod http2_probe;
 pub(crate) mod identity;
 pub(crate) mod ids;
 pub(crate) mod names;

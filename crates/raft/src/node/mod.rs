@@ -39,6 +39,7 @@ use self::ending::Waiting;
 pub use self::failover::FailoverState;
 pub use self::repair::is_repairing;
 use crate::core::config::NodeConfig;
+use crate::core::connect::PeerConnector;
 use crate::core::error::StartError;
 use crate::core::ids::{LogIndex, MemberId, Term};
 use crate::core::progress::Progress;
@@ -213,6 +214,18 @@ impl Node {
     /// A channel to another member, for the server's own services. It connects on the first call.
     pub fn peer_channel(&self, member: u64) -> PeerChannel {
         self.inner.peers.channel(member)
+    }
+
+    /// The peer URLs of all members, each with the id of its member.
+    pub fn peer_urls(&self) -> Vec<(u64, String)> {
+        let peers = &self.inner.peers;
+        let urls_of = |id| peers.urls_of(id).into_iter().map(move |url| (id, url));
+        peers.members().into_iter().flat_map(urls_of).collect()
+    }
+
+    /// What opens the connections to other members.
+    pub fn connector(&self) -> &PeerConnector {
+        self.inner.peers.connector()
     }
 
     /// Keeps the other connections to a member open, so that a failover needs no new one. Returns when one of

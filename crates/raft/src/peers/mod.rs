@@ -152,6 +152,20 @@ impl Peers {
         others.flat_map(|id| self.inner.urls(id)).collect()
     }
 
+    pub(crate) fn connector(&self) -> &PeerConnector {
+        &self.inner.connect
+    }
+
+    /// The members, this one included. Before the state has any, those of the flags.
+    pub(crate) fn members(&self) -> Vec<u64> {
+        let listed = Vec::from_iter(self.inner.reader.members().iter().map(|row| row.id));
+        if listed.is_empty() {
+            self.inner.recorded_urls.lock().keys().copied().collect()
+        } else {
+            listed
+        }
+    }
+
     pub(crate) fn urls_of(&self, id: u64) -> Vec<String> {
         self.inner.urls(id)
     }

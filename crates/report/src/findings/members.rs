@@ -1,6 +1,6 @@
 //! The findings about the leader, and about members that are down, cut off or behind.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kelson_api::EventCause;
 
@@ -90,6 +90,18 @@ impl Findings {
              reach from here, stop this one and run `kelson recover --data-dir DIR`."
         };
         self.add("no-leader", true, "There is no leader".to_owned(), evidence, fix);
+    }
+
+    pub(super) fn proxies(&mut self, report: &Report) {
+        let all = BTreeSet::from_iter(report.states().flat_map(|(_, state)| &state.http1_proxies));
+        if all.is_empty() {
+            return;
+        }
+        let title = "A proxy between the members passes no HTTP/2".to_owned();
+        let evidence = Vec::from_iter(all.into_iter().map(|proxy| format!("{proxy}."))).join(" ");
+        let fix = "Unlike etcd, Kelson needs HTTP/2 between its members. Let the proxy pass TCP, or speak HTTP/2 \
+                   to its member. Migrate no other member until then.";
+        self.add("http1-proxy", true, title, evidence, fix);
     }
 
     pub(super) fn elections(&mut self, report: &Report) {

@@ -49,6 +49,7 @@ struct Findings(Vec<Finding>);
 pub fn find(report: &Report, causes: &Causes) -> Vec<Finding> {
     let mut found = Findings(keys::differences(report));
     let has_same_keys = found.0.is_empty();
+    found.proxies(report);
     found.leader(report);
     found.elections(report);
     found.cluster(report);
@@ -82,6 +83,10 @@ fn room(state: &State) -> String {
     }
     if let Some(free) = state.disk_free_bytes {
         text += &format!(", and its disk has {} free", size(free as f64));
+    }
+    if let Some(percent) = state.keys_memory_percent {
+        text +=
+            &format!(". Its keys and leases take {percent}% of their room within --memory-limit");
     }
     text + "."
 }

@@ -34,6 +34,8 @@ pub struct Probes {
     pub(crate) leader_quality: Mutex<LeaderQuality>,
     pub(crate) own_backups: Arc<BackupHealth>,
     pub(crate) binaries: Binaries,
+    /// The peer URLs that pass no HTTP/2, each with a text that says so.
+    pub(crate) http1_proxies: Mutex<BTreeMap<String, String>>,
 }
 
 #[derive(Clone, Debug, Default)]

@@ -13,6 +13,7 @@ pub(crate) mod key_hashes;
 pub mod leadership;
 pub(crate) mod peer_reads;
 pub mod probe;
+mod proxies;
 pub(crate) mod rollback;
 mod space;
 pub mod version;
@@ -70,6 +71,7 @@ pub fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
     // Boxed, because tokio compiles its code for tasks once for each type of future.
     tasks.spawn(Arc::clone(&lessor).run().boxed());
     tasks.spawn_on(probe::run(app.clone()).boxed(), app.node.runtime());
+    tasks.spawn(proxies::run(app.clone()).boxed());
     leadership::share_opinions(app);
     tasks.spawn(corruption::compare_chains(app.clone()).boxed());
     if let Some(every) = checks.corrupt_check_time {

@@ -13,7 +13,7 @@ use super::model::Sample;
 use crate::activity::TICK;
 use crate::activity::latency::p99_ms_between;
 use crate::app::App;
-use crate::groups::Groups;
+use kelson_config::groups::Groups;
 
 const SAMPLES: usize = 300;
 /// Ticks between two copies of the figures by prefix.

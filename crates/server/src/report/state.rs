@@ -48,6 +48,8 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         round_trips_ms: round_trips.map(|(id, time)| (format!("{id:x}"), ms(time))).collect(),
         refused_by: refusals.map(|(id, reason)| (format!("{id:x}"), reason)).collect(),
         only_calling: only_calling.map(|id| format!("{id:x}")).collect(),
+        http1_proxies: app.probes.http1_proxies.lock().values().cloned().collect(),
+        keys_memory_percent: Some(app.reader.keys_fill()),
         sync_ms: usual_sync_ms(&history),
         disk_stall_ms: ms(app.node.failover_state().disk_stall),
         waits_for_disk: app.node.failover_state().refuses_requests,

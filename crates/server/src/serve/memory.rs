@@ -3,21 +3,11 @@
 
 use std::path::Path;
 
-use kelson_config::Config;
+use kelson_config::groups::Groups;
 use kelson_config::limits::DEFAULT_QUOTA_BYTES;
+use kelson_config::{Config, memory};
 use kelson_storage::{Options, volume_bytes};
 
-use crate::groups::Groups;
-
-/// The part of the available memory that is used without the flag, in quarters. The rest is for other
-/// programs and for the files that the kernel keeps in memory.
-const QUARTERS: u64 = 3;
-/// What the process takes without data or clients, with the least sizes of its queues and caches.
-const BASE_BYTES: u64 = 64 << 20;
-/// The part of the rest for keys, leases and the room to delete them, in eighths.
-const KEYS_EIGHTHS: u64 = 5;
-/// Keys keep this part of any limit.
-const KEYS_PART_MIN: u64 = 4;
 /// Values stay in memory while they and the keys take less than this part, in eighths. Unlike the room for a
 /// deletion, they are there while queues and clients need their memory.
 const VALUES_EIGHTHS: u64 = 3;
@@ -32,18 +22,9 @@ const QUOTA_FIFTHS: u64 = 2;
 /// The bytes that `--memory-limit` names, or its default on this machine.
 pub fn memory_limit(config: &Config) -> u64 {
     match config.memory_limit.0 {
-        0 => default_limit(),
+        0 => memory::default_limit(memory::available(&Groups::own())),
         bytes => bytes,
     }
-}
-
-fn default_limit() -> u64 {
-    // A system call, because `/proc/meminfo` may be hidden.
-    let info = rustix::system::sysinfo();
-    let machine = info.totalram * u64::from(info.mem_unit);
-    let available = Groups::own().memory_limit().map_or(machine, |group| group.min(machine));
-    // Whole MiB are easier to read in the log.
-    (available / 4 * QUARTERS) >> 20 << 20
 }
 
 /// The quota if the flag is not set: what the disk has room for, and what the memory holds, so that
@@ -60,8 +41,7 @@ fn quota(volume: u64, memory_limit: u64) -> i64 {
 
 /// Divides the limit among the parts of the store.
 pub(super) fn divide(limit: u64, storage: &mut Options) {
-    let keys = (limit.saturating_sub(BASE_BYTES) / 8 * KEYS_EIGHTHS).max(limit / KEYS_PART_MIN);
-    storage.keys_bytes = i64::try_from(keys).unwrap_or(i64::MAX);
+    storage.keys_bytes = i64::try_from(memory::keys_bytes(limit)).unwrap_or(i64::MAX);
     let values =
         limit.saturating_sub(WORKING_MIN).clamp(limit / VALUES_PART, limit / 8 * VALUES_EIGHTHS);
     storage.values_bytes = i64::try_from(values).unwrap_or(i64::MAX);

@@ -17,7 +17,7 @@
 //! - `export` creates a data directory for a new cluster of etcd. `hand_back` gives a member of a
 //!   running cluster to etcd, with the state as `raft_snapshot` describes it.
 //! - `notes` keeps what a member has to remember about these moves, and `quota` says whether etcd
-//!   has room for the data.
+//!   has room for the data. `keys_memory` says how much memory Kelson needs for them.
 
 mod bolt;
 mod compose;
@@ -27,6 +27,7 @@ mod fuzz;
 mod hand_back;
 pub(crate) mod hash;
 mod import;
+mod keys_memory;
 mod marker;
 mod metadata;
 mod names;

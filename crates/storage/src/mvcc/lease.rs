@@ -13,9 +13,9 @@ use crate::base::types::{GrantedLease, LeaseRow};
 
 /// Memory of a lease: its place here and among the leader's deadlines, its pair in sled, and its copies for
 /// a snapshot. Unit: bytes.
-const LEASE_BYTES: i64 = 448;
+pub(crate) const LEASE_BYTES: i64 = 448;
 /// The first node of the set of its keys.
-const KEY_SET_BYTES: i64 = 192;
+pub(crate) const KEY_SET_BYTES: i64 = 192;
 /// Memory of an attached key beside its bytes.
 const KEY_BYTES: i64 = 48;
 
@@ -49,7 +49,7 @@ fn next_grant() -> u64 {
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-fn key_memory(key: &[u8]) -> i64 {
+pub(crate) fn key_memory(key: &[u8]) -> i64 {
     KEY_BYTES + key.len() as i64
 }
 

@@ -1,16 +1,21 @@
 //! `kelson preflight` beside real etcds.
 
 use std::io::Write;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
+use kelson_api::etcdserverpb::kv_client::KvClient;
+use kelson_api::etcdserverpb::request_op::Request as Op;
 use kelson_testkit::certs::Authority;
 use kelson_testkit::cluster::Cluster;
-use kelson_testkit::proxy::Proxy;
+use kelson_testkit::proxy::{Proxy, relay};
 use kelson_testkit::{eventually, free_port, retry};
 use kelson_tests::binaries::kelson_binary;
 use kelson_tests::tools::{Said, assert_contains, files, kelson, peer, temp_dir};
 use kelson_tests::users::CHEAP;
+use kelson_tests::{calls, request, run};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
 
 use super::guards::with_damaged;
 use super::{Mixed, actual, etcd};
@@ -212,4 +217,83 @@ fn preflight_reads_each_form_of_settings_and_refuses_what_would_fail() {
 
     let old = Cluster::start(&peer("etcd-3.4"), 1, "http", &[]);
     says_no(&beside(&old, 0), "has version 3.4", "all members at once");
+}
+
+/// The estimate is the one number that says whether the migrated member raises NOSPACE.
+#[test]
+fn preflight_knows_the_memory_of_the_keys_and_doctor_names_it() {
+    let mut cluster = Cluster::start(&etcd("3.5"), 1, "http", &["--unsafe-no-fsync".to_owned()]);
+    run(async {
+        let channel = cluster.channel(0);
+        let lease = calls::grant(&channel, 3600).await;
+        for batch in 0..200 {
+            let key = |number| format!("{:0300}", (batch * 100 + number) % 15_000);
+            let puts =
+                (0..100).map(|number| Op::RequestPut(request::leased(key(number), "", lease)));
+            KvClient::new(channel.clone()).txn(request::txn(puts)).await.expect("it is stored");
+        }
+    });
+    // Until etcd has written them all.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    let said = says_yes(|| with_flags(&cluster, 0, &["--memory-limit=128MiB"]));
+    assert_contains(&said, "need about 23 MB");
+    says_no(
+        &with_flags(&cluster, 0, &["--memory-limit=80MiB"]),
+        "of memory",
+        "remove --memory-limit",
+    );
+    cluster.stop(0);
+    cluster.become_of(&kelson_binary());
+    cluster.members[0].flags.push("--memory-limit=80MiB".to_owned());
+    cluster.spawn(0);
+    // 22 MiB, in a room of 20.
+    eventually("doctor names the memory", || {
+        drop(run(async { calls::try_put(&cluster.channel(0), request::put("more", "")).await }));
+        let said = kelson(["doctor", "--endpoints", &cluster.endpoint(0)]).out;
+        let percent = said.split_once("leases take ").and_then(|(_, rest)| rest.split_once('%'));
+        let is_near =
+            percent.is_some_and(|(it, _)| it.parse().is_ok_and(|it| (105..115).contains(&it)));
+        is_near.then_some(()).ok_or(said)
+    });
+}
+
+/// Stands before the peer port of a member, and refuses HTTP/2 as nginx does.
+async fn http1_proxy(cluster: &mut Cluster, member: usize) {
+    let member = &mut cluster.members[member];
+    let hidden = SocketAddr::from(([127, 0, 0, 1], free_port()));
+    member.flags.push(format!("--listen-peer-urls=http://{hidden}"));
+    let listener = TcpListener::bind(("127.0.0.1", member.peer_port)).await.expect("a port");
+    let serve = move |mut caller: tokio::net::TcpStream| async move {
+        let mut first = [0; 64];
+        caller.peek(&mut first).await?;
+        if !first.starts_with(b"PRI ") {
+            return relay(caller, hidden, async |_| {}).await;
+        }
+        caller.write_all(b"HTTP/1.1 400 Bad Request\r\nServer: nginx\r\n\r\n").await?;
+        tokio::io::copy(&mut caller, &mut tokio::io::sink()).await.map(drop)
+    };
+    tokio::spawn(async move {
+        while let Ok((caller, _)) = listener.accept().await {
+            tokio::spawn(serve(caller));
+        }
+    });
+}
+
+/// etcd serves behind it, and so did the first two migrated members. The third ended the quorum.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_proxy_for_http_1_is_refused_by_preflight_and_named_by_the_first_migrated_member() {
+    for release in ["3.5", "3.7"] {
+        let mut cluster = Cluster::reserved(&etcd(release), 3);
+        http1_proxy(&mut cluster, 2).await;
+        cluster.bootstrap(&[]);
+        cluster.wait_for_version();
+        let said = beside(&cluster, 0);
+        says_no(&said, "HTTP/2 does not pass to m2", "pass TCP");
+        assert_eq!(said.out.matches("HTTP/2 does not pass").count(), 1, "{}", said.out);
+        cluster.stop(0);
+        cluster.spawn_as(0, &kelson_binary());
+        cluster.wait_for_log(0, &format!("A proxy passes no HTTP/2 at {}", cluster.peer_url(2)));
+        let doctor = || kelson(["doctor", "--endpoints", &cluster.endpoint(0)]).out;
+        eventually("doctor names it", || doctor().contains("passes no HTTP/2"));
+    }
 }

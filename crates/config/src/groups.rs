@@ -3,30 +3,41 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-pub(crate) struct Groups {
+/// The control groups of one process.
+pub struct Groups {
     /// Where the kernel shows them.
     root: PathBuf,
-    /// The text of `/proc/self/cgroup`.
+    /// The text of `/proc/PROCESS/cgroup`.
     listed: String,
 }
 
 impl Groups {
-    pub(crate) fn own() -> Self {
+    /// Those of this process.
+    #[must_use]
+    pub fn own() -> Self {
+        Self::of("self")
+    }
+
+    /// Those of the process with this name in `/proc`.
+    #[must_use]
+    pub fn of(process: &str) -> Self {
         // Without the list, the files at the top are still those of a container.
-        let listed = fs::read_to_string("/proc/self/cgroup");
+        let listed = fs::read_to_string(format!("/proc/{process}/cgroup"));
         let listed = listed.unwrap_or_else(|_| "1:cpu,memory:/\n0::/\n".to_owned());
         Self { root: "/sys/fs/cgroup".into(), listed }
     }
 
     /// The lowest one. Above `memory.high`, the kernel slows the process down until it hardly runs.
-    pub(crate) fn memory_limit(&self) -> Option<u64> {
+    #[must_use]
+    pub fn memory_limit(&self) -> Option<u64> {
         let mut limits = self.read("memory", "memory.limit_in_bytes", "memory.max");
         limits.extend(self.read("memory", "memory.limit_in_bytes", "memory.high"));
         limits.iter().filter_map(|text| text.trim().parse().ok()).min()
     }
 
     /// How often a limit of processor time has stopped the process.
-    pub(crate) fn processor_stops(&self) -> u64 {
+    #[must_use]
+    pub fn processor_stops(&self) -> u64 {
         let files = self.read("cpu", "cpu.stat", "cpu.stat");
         let lines = files.iter().flat_map(|text| text.lines());
         lines.filter_map(|line| line.strip_prefix("nr_throttled ")?.parse::<u64>().ok()).sum()
