@@ -1,8 +1,11 @@
 //! URLs of members, and connections to them. With `--tls`, clients and members use TLS, with
 //! certificates that the run makes.
 
+use std::fmt::Display;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use hyper_util::rt::TokioIo;
@@ -61,19 +64,35 @@ impl Interceptor for Login {
 /// Number of addresses that a network has for its slots.
 const ADDRESSES: usize = 254;
 
-fn url(member: usize, port: u16) -> String {
+/// Whether peer URLs have names, and whether they lead to proxies. Set before the first member starts.
+pub(crate) static HAS_NAMES: AtomicBool = AtomicBool::new(false);
+pub(crate) static HAS_PROXIES: AtomicBool = AtomicBool::new(false);
+
+pub(crate) const PEER_PORT: u16 = 2380;
+/// Where a member listens behind its proxy.
+pub(crate) const PROXIED_PORT: u16 = 2381;
+
+fn url(host: impl Display, port: u16) -> String {
     let scheme = if TLS.get().is_some() { "https" } else { "http" };
-    format!("{scheme}://{}:{port}", fabric::address(member))
+    format!("{scheme}://{host}:{port}")
 }
 
 /// The URL on which a member listens for clients.
 pub(crate) fn client_url(member: usize) -> String {
-    url(member, 2379)
+    url(fabric::address(member), 2379)
+}
+
+/// The URL at which its peers call a member.
+pub(crate) fn peer_url(member: usize) -> String {
+    match HAS_NAMES.load(Relaxed) {
+        true => url(fabric::host_name(member), PEER_PORT),
+        false => url(fabric::address(member), PEER_PORT),
+    }
 }
 
 /// The URL on which a member listens for its peers.
-pub(crate) fn peer_url(member: usize) -> String {
-    url(member, 2380)
+pub(crate) fn listen_peer_url(member: usize) -> String {
+    url(fabric::address(member), if HAS_PROXIES.load(Relaxed) { PROXIED_PORT } else { PEER_PORT })
 }
 
 /// The settings of a connection to a member.
@@ -126,7 +145,11 @@ pub(crate) fn use_tls(dir: &Path) -> io::Result<Vec<String>> {
         return Ok(tls.member_flags.clone());
     }
     let root = Authority::new("jepsen authority");
-    let names: Vec<String> = (0..ADDRESSES).map(|slot| fabric::address(slot).to_string()).collect();
+    let mut names: Vec<String> =
+        (0..ADDRESSES).map(|slot| fabric::address(slot).to_string()).collect();
+    if HAS_NAMES.load(Relaxed) {
+        names.extend((0..ADDRESSES).map(fabric::host_name));
+    }
     let (member, key) = root.issue("member", &names.join(","), 2);
 
     let mut roots = RootCertStore::empty();

@@ -66,6 +66,9 @@ fn truth(
         F::PauseLeader | F::PauseFollower => ("member-down", "", affected),
         F::StrobeLeader => ("", "lagging-member elections", affected),
         F::StarveLeader => ("", "processor-limit lagging-member elections", affected),
+        F::StallConsensus => ("member-down|cut-off", "lonely-member lagging-member", affected),
+        F::StallWorker => ("", "member-down endpoint cut-off slow-calls", affected),
+        F::StallLogWriter => ("slow-disk", "lagging-member", affected),
         F::PowerMajority => ("no-leader member-down", "", affected),
         _ if fault.class() == Class::Corruption && !ended.is_empty() => {
             ("member-down files", "", affected)

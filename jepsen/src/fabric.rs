@@ -1,6 +1,6 @@
 //! The simulated network between members. Every packet passes through this process, which can drop,
 //! delay, repeat or throttle it, separately for each direction between two members. It never
-//! changes a packet. Without root, members use addresses on the loopback device, where no network
+//! changes a packet, but may refuse a connection as a firewall does. Without root, members use addresses on the loopback device, where no network
 //! fault is possible.
 //!
 //! A slot is one network namespace: slot 0 holds the harness with its clients, the others hold
@@ -10,11 +10,13 @@ use std::collections::BinaryHeap;
 use std::io::{self, Read, Write};
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use kelson_random::Rng;
+use kelson_testkit::names::{NameServer, Service};
 use parking_lot::{Condvar, Mutex};
 
 use crate::capture::Capture;
@@ -35,6 +37,8 @@ const PACKET: usize = 65_536;
 pub(crate) struct Rule {
     /// Drop all packets.
     pub(crate) cut: bool,
+    /// Answer each attempt to connect with a reset. Open connections live on.
+    pub(crate) refuses: bool,
     /// Share of packets to drop, 0 to 1.
     pub(crate) loss: f64,
     /// Share of packets to deliver twice, 0 to 1.
@@ -91,6 +95,7 @@ struct Shared {
     waiting: Mutex<(BinaryHeap<DelayedPacket>, u64)>,
     wake: Condvar,
     capture: OnceLock<Capture>,
+    names: OnceLock<NameServer>,
 }
 
 /// The network of one run. Its threads and namespaces live until the process ends, even if the
@@ -110,6 +115,11 @@ static NETWORK: OnceLock<[u8; 3]> = OnceLock::new();
 pub(crate) fn address(slot: usize) -> Ipv4Addr {
     let [a, b, c] = *NETWORK.get_or_init(|| [198, 51, 100]);
     Ipv4Addr::new(a, b, c, slot as u8 + 1)
+}
+
+/// The name of a slot, if the run has a name server.
+pub(crate) fn host_name(slot: usize) -> String {
+    format!("m{slot}.members.test")
 }
 
 impl Fabric {
@@ -138,6 +148,7 @@ impl Fabric {
             waiting: Mutex::default(),
             wake: Condvar::new(),
             capture: OnceLock::new(),
+            names: OnceLock::new(),
         });
         for slot in 0..slots {
             let shared = shared.clone();
@@ -163,6 +174,7 @@ impl Fabric {
             waiting: Mutex::default(),
             wake: Condvar::new(),
             capture: OnceLock::new(),
+            names: OnceLock::new(),
         };
         Self { shared: Arc::new(shared), namespaces: Vec::new() }
     }
@@ -175,6 +187,19 @@ impl Fabric {
     /// The namespace in which to start the process of a member; none on the loopback device.
     pub(crate) fn namespace(&self, slot: usize) -> Option<Arc<OwnedFd>> {
         self.namespaces.get(slot).cloned()
+    }
+
+    /// Starts a name server in the harness's slot, which the processes that this thread starts will ask. The thread
+    /// must have mounts of its own.
+    pub(crate) fn serve_names(&self, resolv_conf: &Path) -> io::Result<()> {
+        let address_of = |name: &str| (1..254).find(|slot| host_name(*slot) == name).map(address);
+        let server = NameServer::start(address(CONTROLLER), resolv_conf, address_of)?;
+        self.shared.names.set(server).ok();
+        Ok(rustix::mount::mount_bind(resolv_conf, "/etc/resolv.conf")?)
+    }
+
+    pub(crate) fn names(&self) -> Option<&NameServer> {
+        self.shared.names.get()
     }
 
     /// Also writes all packets from now on to a capture file.
@@ -204,14 +229,16 @@ impl Fabric {
         for link in &self.shared.links {
             link.rule.lock().0 = Rule::default();
         }
+        self.names().inspect(|names| names.set(Service::Up));
     }
 
-    /// Packets delivered and dropped since the start, in all directions.
+    /// Packets delivered and dropped since the start, in all directions. A hindered lookup counts as dropped.
     pub(crate) fn counts(&self) -> (u64, u64) {
-        let sum = |pick: fn(&Link) -> &AtomicU64| {
+        let sum = |pick: fn(&Link) -> &AtomicU64| -> u64 {
             self.shared.links.iter().map(|link| pick(link).load(Ordering::Relaxed)).sum()
         };
-        (sum(|link| &link.passed), sum(|link| &link.dropped))
+        let lookups = self.names().map_or(0, NameServer::hindered);
+        (sum(|link| &link.passed), lookups + sum(|link| &link.dropped))
     }
 }
 
@@ -260,6 +287,10 @@ fn pass(shared: &Shared, from: usize, to: usize, packet: &[u8], rng: &mut Rng) {
         link.dropped.fetch_add(1, Ordering::Relaxed);
         return;
     }
+    if let Some(reset) = rule.refuses.then(|| refusal_of(packet)).flatten() {
+        link.dropped.fetch_add(1, Ordering::Relaxed);
+        return deliver(shared, from, &reset);
+    }
     due += rule.delay;
     if !rule.jitter.is_zero() {
         due += Duration::from_nanos(rng.below(rule.jitter.as_nanos() as u64));
@@ -287,6 +318,30 @@ fn pass(shared: &Shared, from: usize, to: usize, packet: &[u8], rng: &mut Rng) {
     }
 }
 
+/// The reset that refuses a connection, if this IPv4 packet begins one. The formats are those of RFC 791 and 9293.
+fn refusal_of(packet: &[u8]) -> Option<Vec<u8>> {
+    const TCP: u8 = 6;
+    const SYN: u8 = 0x02;
+    const RST_ACK: u8 = 0x14;
+    let tcp = packet.get(usize::from(packet[0] & 0xf) * 4..)?.first_chunk::<20>()?;
+    if packet[9] != TCP || tcp[13] & (SYN | RST_ACK) != SYN {
+        return None;
+    }
+    let addresses = [&packet[16..20], &packet[12..16]].concat();
+    let next = u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]).wrapping_add(1).to_be_bytes();
+    let mut ip = [&[0x45, 0, 0, 40, 0, 0, 0, 0, 64, TCP, 0, 0][..], &addresses].concat();
+    let mut reset = [&tcp[2..4], &tcp[..2], &[0; 4], &next, &[0x50, RST_ACK], &[0; 6]].concat();
+    let checksum = |bytes: &[u8]| {
+        let sum: u32 = bytes.chunks(2).map(|it| u32::from(it[0]) << 8 | u32::from(it[1])).sum();
+        let folded = (sum & 0xffff) + (sum >> 16);
+        (!((folded & 0xffff) + (folded >> 16)) as u16).to_be_bytes()
+    };
+    let sums = [checksum(&ip), checksum(&[&addresses[..], &[0, TCP, 0, 20], &reset].concat())];
+    ip[10..12].copy_from_slice(&sums[0]);
+    reset[16..18].copy_from_slice(&sums[1]);
+    Some([ip, reset].concat())
+}
+
 fn deliver(shared: &Shared, to: usize, packet: &[u8]) {
     // If the receive queue is full, the packet is lost, as in a real network.
     (&shared.tuns[to]).write_all(packet).ok();
@@ -310,5 +365,27 @@ fn release(shared: &Shared) {
         };
         shared.links[held.link].held.fetch_sub(held.packet.len(), Ordering::Relaxed);
         deliver(shared, held.to, &held.packet);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn new_connections_are_refused_beside_a_living_one() {
+        let fabric = Fabric::new(1, 1).expect("this test makes namespaces: run it as root");
+        fabric.enter(1).expect("entered");
+        let listener = TcpListener::bind((address(1), 0)).expect("a port");
+        fabric.enter(CONTROLLER).expect("entered");
+        let target = listener.local_addr().expect("an address");
+        let connect = || TcpStream::connect_timeout(&target, Duration::from_secs(20));
+        let mut old = connect().expect("a connection");
+        fabric.set(CONTROLLER, 1, Rule { refuses: true, ..Rule::default() });
+        assert_eq!(connect().expect_err("a refusal").kind(), io::ErrorKind::ConnectionRefused);
+        old.write_all(b".").expect("it is sent");
+        listener.accept().expect("the old one").0.read_exact(&mut [0]).expect("it arrives");
     }
 }

@@ -32,11 +32,17 @@ pub(crate) enum Feature {
     Migrations,
     /// The members begin with an earlier version
     Upgrade,
+    /// The peer URLs have names, which a name server of the run knows
+    Names,
+    /// A proxy before each peer port repeats and delays calls
+    Proxies,
 }
 
 /// etcd and the earlier version apply some writes that they refuse for the quota. And the members begin
-/// with only one of these two.
-const CONFLICTS: [[Feature; 2]; 3] = [
+/// with only one of these two. A proxy cannot read TLS, and the earlier version applies a repeated write twice.
+const CONFLICTS: [[Feature; 2]; 5] = [
+    [Feature::Proxies, Feature::Tls],
+    [Feature::Proxies, Feature::Upgrade],
     [Feature::Migrations, Feature::Quota],
     [Feature::Upgrade, Feature::Quota],
     [Feature::Migrations, Feature::Upgrade],

@@ -18,6 +18,7 @@ use crate::client::{Client, get};
 use crate::cluster::Cluster;
 use crate::fabric::{CONTROLLER, Fabric};
 use crate::fault::FaultRecord;
+use crate::feature::Feature;
 use crate::history::{Clock, History, Outcome, Recorder};
 use crate::monitor::Monitor;
 use crate::plan::Plan;
@@ -125,7 +126,7 @@ pub(crate) fn inside<T>(
         fabric.enter(CONTROLLER)?;
         fabric
     };
-    if plan.disk.is_some() {
+    if plan.disk.is_some() || plan.has(Feature::Names) {
         sys::own_mounts()
             .map_err(|error| io::Error::other(format!("mounting images needs root: {error}")))?;
     }

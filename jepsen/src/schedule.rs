@@ -58,6 +58,7 @@ fn cost(fault: Fault) -> u64 {
     match (fault, fault.class()) {
         (Fault::WipedMember | Fault::StaleCopy, _) | (_, Class::Corruption) => 5_000,
         (_, Class::Member) => 5_000,
+        _ if fault.bars_connections() => 5_000,
         (_, Class::Disk) => 1_500,
         (_, Class::Network | Class::Process) => 700,
         (_, Class::Clock | Class::Admin | Class::Scenario) => 200,
@@ -70,6 +71,8 @@ fn hold(fault: Fault, rng: &mut Rng) -> u64 {
         // These faults act while they are installed or undone, not while they are held.
         Class::Corruption | Class::Member | Class::Admin => 300 + rng.below(700),
         Class::Disk if fault == Fault::FailedSync => 500,
+        // Long enough for another leader to end the leases of the workloads.
+        _ if fault.stalled_thread().is_some() => 6_000 + rng.below(3_000),
         _ => 1_000 + rng.below(3_000),
     }
 }
@@ -164,8 +167,10 @@ fn shuffled(faults: &[Fault], rng: &mut Rng) -> Vec<Fault> {
 
 fn entry(fault: Fault, others: &[Fault], rng: &mut Rng) -> Entry {
     let mut faults = vec![fault.name().to_owned()];
-    let second: Vec<&Fault> =
-        others.iter().filter(|other| other.class() == Class::Network).collect();
+    let second: Vec<&Fault> = others
+        .iter()
+        .filter(|other| other.class() == Class::Network && !other.bars_connections())
+        .collect();
     if overlaps(fault) && !second.is_empty() && rng.chance(0.25) {
         faults.push(rng.pick(&second).name().to_owned());
     }
@@ -185,7 +190,8 @@ mod tests {
 
     #[test]
     fn a_seed_draws_the_same_schedule_again() {
-        let faults = Fault::of(Class::Network);
+        let mut faults = Fault::of(Class::Network);
+        faults.retain(|fault| !fault.needs_names());
         let one = Schedule::draw(&plan(&["--seed", "7"]), &faults, 300);
         assert_eq!(one, Schedule::draw(&plan(&["--seed", "7"]), &faults, 300));
         assert_ne!(one, Schedule::draw(&plan(&["--seed", "8"]), &faults, 300));

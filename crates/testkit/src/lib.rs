@@ -7,6 +7,7 @@
 //! - `certs`: certificates.
 //! - `http`: plain HTTP requests.
 //! - `page`: orders for the library that injects faults into system calls.
+//! - `names`: a name server that can be slow or down.
 //! - `stall`: stalls single threads of a process.
 //! - `member`: one member as a process.
 //! - `cluster`: several members.
@@ -23,6 +24,7 @@ pub mod http;
 #[cfg(feature = "grpc")]
 pub mod ledger;
 pub mod member;
+pub mod names;
 pub mod page;
 #[cfg(feature = "grpc")]
 pub mod proxy;

@@ -16,7 +16,7 @@ const SECOND: u64 = 1_000_000_000;
 /// for slow machines.
 const BOUND: u64 = 15 * SECOND;
 /// For this long a deposed leader may not know that it has lost its leadership, and may still renew
-/// leases.
+/// a lease that a client has revoked. None may renew one that has expired: its holder would keep a lost lock.
 const DEPOSED: u64 = 5 * SECOND;
 
 /// What the operations say about one lease.
@@ -52,7 +52,7 @@ pub(super) fn check(history: &History, log: &Log, findings: &mut Findings) {
         }
     }
     for op in history.ops.iter().filter(|op| op.outcome == Outcome::Ok) {
-        after_the_end(op, &find_ends, log, findings);
+        after_the_end(op, &leases, &find_ends, log, findings);
     }
     overdue(history, &leases, &find_ends, log, findings);
 }
@@ -189,7 +189,7 @@ fn early(lease: i64, known: &Lease<'_>, end: LeaseEnd, findings: &mut Findings) 
     if known.revoked.is_some_and(|at| at < end.seen) {
         return;
     }
-    let before = known.renewals.iter().filter(|op| op.end < end.seen);
+    let before = known.renewals.iter().filter(|op| op.start < end.seen);
     let Some(last) = before.max_by_key(|op| op.start) else { return };
     let until = last.start + known.ttl * SECOND;
     if end.seen < until {
@@ -206,11 +206,19 @@ fn early(lease: i64, known: &Lease<'_>, end: LeaseEnd, findings: &mut Findings) 
 }
 
 /// After its end, a lease must not be renewed and must not get new keys.
-fn after_the_end(op: &Op, find_ends: &HashMap<i64, LeaseEnd>, log: &Log, findings: &mut Findings) {
+fn after_the_end(
+    op: &Op,
+    leases: &HashMap<i64, Lease<'_>>,
+    find_ends: &HashMap<i64, LeaseEnd>,
+    log: &Log,
+    findings: &mut Findings,
+) {
     match &op.call {
         Call::KeepAlive { lease } if op.succeeded => {
             let end = find_ends.get(lease);
-            if let Some(end) = end.filter(|end| end.seen.saturating_add(DEPOSED) < op.start) {
+            let has_expired = leases.get(lease).is_some_and(|known| known.revoked.is_none());
+            let delay = if has_expired { 0 } else { DEPOSED };
+            if let Some(end) = end.filter(|end| end.seen.saturating_add(delay) < op.start) {
                 let proof = format!("{} after its end at {}", name(op), end.revision);
                 findings.add(Rule::LeaseRisen, proof);
             }

@@ -18,7 +18,7 @@ use kelson_image::{Image, Kind};
 use kelson_testkit::page::Page;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::dial::{client_url, peer_url};
+use crate::dial::{client_url, listen_peer_url, peer_url};
 use crate::fabric::Fabric;
 use crate::feature::built;
 use crate::sys;
@@ -225,7 +225,7 @@ impl Cluster {
         flag("data-dir", self.data(member).display().to_string());
         flag("listen-client-urls", client.clone());
         flag("advertise-client-urls", client);
-        flag("listen-peer-urls", peer_url(member));
+        flag("listen-peer-urls", listen_peer_url(member));
         flag("initial-advertise-peer-urls", peer_url(member));
         flag("initial-cluster", initial(peers));
         flag("initial-cluster-token", "jepsen".into());

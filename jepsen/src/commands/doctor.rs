@@ -24,7 +24,9 @@ pub(crate) struct Args {
 pub(crate) fn run(Args { names, rate, list, plan }: Args) -> Result<bool, String> {
     let plan = plan.plan("doctor")?;
     let dir = plan.into.clone().unwrap_or_else(|| plan.store.join(format!("doctor-{}", plan.seed)));
-    let faults = Fault::all().map(|fault| (fault.name(), fault.class().name(), "--fault"));
+    let faults = Fault::all()
+        .filter(|fault| !fault.needs_names())
+        .map(|fault| (fault.name(), fault.class().name(), "--fault"));
     // The workload that changes the members has no healthy cluster: it leaves learners that never start.
     let workloads = Workload::ALL.into_iter().filter(|workload| *workload != Workload::Members);
     let mut cases: Vec<_> =

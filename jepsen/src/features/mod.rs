@@ -5,6 +5,7 @@ mod binaries;
 mod filler;
 mod limits;
 mod progress;
+mod proxies;
 mod readers;
 mod users;
 
@@ -17,6 +18,7 @@ use kelson_random::Rng;
 use crate::attack;
 use crate::client::Client;
 use crate::cluster::Target;
+use crate::dial;
 use crate::fabric::Fabric;
 use crate::feature::{Feature, conflict};
 use crate::history::Call;
@@ -79,6 +81,14 @@ pub(crate) fn complete(plan: &mut Plan) -> Result<(), String> {
 /// Starts a run, with what its features need.
 pub(crate) async fn start(mut plan: Plan, fabric: Fabric) -> io::Result<(Run, Option<Gateway>)> {
     std::fs::create_dir_all(plan.dir())?;
+    if plan.has(Feature::Names) {
+        fabric.serve_names(&plan.dir().join("resolv.conf"))?;
+        dial::HAS_NAMES.store(true, Ordering::Relaxed);
+    }
+    if plan.has(Feature::Proxies) {
+        proxies::start(&plan, &fabric)?;
+        dial::HAS_PROXIES.store(true, Ordering::Relaxed);
+    }
     let gateway = match plan.has(Feature::Backups) {
         true => Some(Gateway::start(&mut plan).await?),
         false => None,
@@ -123,6 +133,9 @@ pub(crate) async fn carry_out(run: &Run, schedule: &Schedule) -> io::Result<Extr
     make_room(run).await;
     measured.extend(limits.check(run)?);
     measured.extend(progress::check(run)?);
+    if run.plan.has(Feature::Proxies) {
+        measured.extend(proxies::check(run));
+    }
     users::check(run).await;
     let has_lines = |member| {
         run.cluster.lock().folder(member).join("audit").metadata().is_ok_and(|file| file.len() > 0)

@@ -18,10 +18,12 @@ use std::time::Duration;
 
 use kelson_random::Rng;
 use kelson_testkit::page;
+use kelson_testkit::stall::Stall;
 use tokio::task::JoinHandle;
 
 use crate::cluster::Target;
 use crate::fault::{Class, Outcome};
+use crate::feature::Feature;
 use crate::plan::Plan;
 use crate::run::Run;
 
@@ -40,6 +42,7 @@ pub(crate) struct InstalledFault {
     repeat: Option<Repeat>,
     /// Control groups to remove.
     groups: Vec<process::Group>,
+    stall: Option<Stall>,
     /// For each member, the counter of the fault library before the fault.
     before: Vec<u64>,
 }
@@ -53,6 +56,7 @@ impl InstalledFault {
             note: String::new(),
             repeat: None,
             groups: Vec::new(),
+            stall: None,
             before: Vec::new(),
         }
     }
@@ -176,6 +180,12 @@ impl Fault {
         if plan.rootless && self == Self::StarveLeader {
             return Some("control groups need root".into());
         }
+        if self.stalled_thread().is_some() && (plan.rootless || plan.target == Target::Etcd) {
+            return Some("only root stalls threads, and only those of Kelson have names".into());
+        }
+        if self.needs_names() && !plan.has(Feature::Names) {
+            return Some("the peer URLs have no names (--with names)".into());
+        }
         if self.needs_page() && plan.target == Target::Etcd {
             return Some("etcd is linked statically: no library can be preloaded".into());
         }
@@ -211,10 +221,17 @@ impl Fault {
     ) -> io::Result<InstalledFault> {
         let mut targets = FaultTargets::new(run, leader, rng);
         let is_for_kelson = matches!(self, Self::WipedMember | Self::StaleCopy | Self::FullDisk);
-        if is_for_kelson || self.needs_page() || self.class() == Class::Corruption {
+        if is_for_kelson
+            || self.stalled_thread().is_some()
+            || self.needs_page()
+            || self.class() == Class::Corruption
+        {
             targets = targets.without_etcds(run, rng);
         }
         let installed = match self.class() {
+            Class::Network if self.bars_connections() => {
+                network::bar_connections(self, run, &targets).await
+            }
             Class::Network => Ok(network::install(self, run, &targets)),
             Class::Process => process::install(self, run, &targets),
             Class::Disk => disk::install(self, run, &targets).await,
@@ -236,6 +253,10 @@ impl Fault {
             return Ok(());
         }
         match self.class() {
+            Class::Network if self.bars_connections() => {
+                run.fabric.heal();
+                run.cluster.lock().restart(installed.members[0])
+            }
             Class::Network | Class::Admin | Class::Scenario => Ok(()),
             Class::Process => process::undo(self, run, installed),
             Class::Disk => disk::undo(self, run, installed).await,

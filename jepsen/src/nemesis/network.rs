@@ -1,16 +1,26 @@
 //! Network faults: rules of the simulated network. `Fabric::heal` undoes all of them at once.
 
+use std::io;
 use std::time::Duration;
 
+use kelson_testkit::names::Service;
+
 use super::{Fault, FaultTargets, InstalledFault, Repeat};
+use crate::cluster::Target;
 use crate::fabric::{CONTROLLER, Fabric, Rule};
+use crate::feature::Feature;
 use crate::run::Run;
 
 /// Interval at which a flapping link changes its state.
 const FLAP: Duration = Duration::from_millis(700);
 
+const CONNECT_TIME: Duration = Duration::from_secs(3);
+const SLOW_LOOKUP: Duration = Duration::from_secs(3);
+const FAILOVER_TIME: Duration = Duration::from_secs(20);
+
 const DEAD: Rule = Rule {
     cut: true,
+    refuses: false,
     loss: 0.0,
     duplicate: 0.0,
     delay: Duration::ZERO,
@@ -67,6 +77,36 @@ pub(super) fn install(fault: Fault, run: &Run, targets: &FaultTargets) -> Instal
         other => unreachable!("{} is no fault of the network", other.name()),
     }
     InstalledFault::new(&[])
+}
+
+/// Keeps the members from opening connections, and kills the leader.
+pub(super) async fn bar_connections(
+    fault: Fault,
+    run: &Run,
+    FaultTargets { leader, members, .. }: &FaultTargets,
+) -> io::Result<InstalledFault> {
+    // After the fault before, each member connects to the others within a second of their first answer.
+    tokio::time::sleep(CONNECT_TIME).await;
+    let refusing = Rule { refuses: true, ..Rule::default() };
+    match (fault, run.fabric.names()) {
+        (Fault::DnsDown, Some(names)) => names.set(Service::Down),
+        (Fault::DnsSlow, Some(names)) => names.set(Service::Slow(SLOW_LOOKUP)),
+        (Fault::RefusedConnections, _) => pairs(members.len()).for_each(|(a, b)| {
+            run.fabric.set(members[a], members[b], refusing);
+            run.fabric.set(members[b], members[a], refusing);
+        }),
+        _ => return Ok(InstalledFault::skipped("the run has no name server")),
+    }
+    run.cluster.lock().kill(*leader)?;
+    let survivor = members.iter().find(|member| *member != leader).expect("three members");
+    // Calls to an etcd open connections, and so does the earlier version.
+    let is_promised = run.plan.target == Target::Kelson
+        && run.plan.etcd_members == 0
+        && !run.plan.has(Feature::Upgrade);
+    if is_promised && run.serves(*survivor, FAILOVER_TIME).await.is_none() {
+        run.finding(format!("{}: no leader serves {FAILOVER_TIME:?} after the last", fault.name()));
+    }
+    Ok(InstalledFault::new(&[*leader]))
 }
 
 fn ring(fabric: &Fabric, targets: &FaultTargets) {

@@ -1,10 +1,12 @@
-//! Process faults: members that are killed, paused or short of CPU time. Killed members start again
+//! Process faults: members that are killed, paused or short of CPU time, or have a stalled thread. Killed members start again
 //! when the fault ends.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kelson_testkit::stall::{self, Stall};
 use rustix::process::{Signal, kill_process};
 
 use super::{Fault, FaultTargets, InstalledFault, Repeat};
@@ -33,18 +35,21 @@ pub(super) fn install(
         Fault::KillAll => kill(run, members),
         Fault::StrobeLeader => strobe(run, *leader),
         Fault::StarveLeader => starve(run, *leader),
-        other => unreachable!("{} is no fault of processes", other.name()),
+        other => {
+            stall(run, *leader, other.stalled_thread().expect("a fault of processes"), targets.draw)
+        }
     }
 }
 
 pub(super) fn undo(fault: Fault, run: &Run, installed: &mut InstalledFault) -> io::Result<()> {
     // Dropping a group removes it.
     installed.groups.clear();
+    installed.stall = None;
     let mut cluster = run.cluster.lock();
     for victim in &installed.members {
         match fault {
             Fault::KillLeader | Fault::KillFollower | Fault::KillAll => cluster.restart(*victim)?,
-            Fault::StarveLeader => {}
+            _ if fault == Fault::StarveLeader || fault.stalled_thread().is_some() => {}
             _ => cluster.resume(*victim)?,
         }
     }
@@ -75,6 +80,28 @@ fn strobe(run: &Run, member: usize) -> io::Result<InstalledFault> {
         repeat: Some(Repeat::start(STROBE, toggle)),
         ..InstalledFault::new(&[member])
     })
+}
+
+/// Stalls the threads whose name begins with `kind`, or of the workers only one.
+fn stall(run: &Run, member: usize, kind: &str, draw: u64) -> io::Result<InstalledFault> {
+    let Some(pid) = run.cluster.lock().pid(member) else {
+        return Ok(InstalledFault::skipped(format!("member {member} does not run")));
+    };
+    let mut threads = stall::threads(pid.as_raw_nonzero().get().unsigned_abs())?;
+    let kinds = || Fault::all().filter_map(Fault::stalled_thread).filter(|it| !it.is_empty());
+    let kind_of = |name: &str| kinds().find(|it| name.starts_with(it)).unwrap_or_default();
+    threads.retain(|(_, name)| kind_of(name) == kind);
+    let names = BTreeSet::from_iter(threads.iter().map(|(_, name)| name.clone()));
+    let Some(name) = names.iter().cycle().nth(draw as usize % names.len().max(1)) else {
+        return Ok(InstalledFault::skipped(format!("member {member} has no thread {kind}")));
+    };
+    threads.retain(|(_, it)| it == name);
+    // The workers have started before the threads for long work, which have their name.
+    if Fault::StallWorker.stalled_thread() == Some(kind) {
+        threads.truncate(1);
+    }
+    let stall = Some(Stall::of(&Vec::from_iter(threads.iter().map(|(id, _)| *id)))?);
+    Ok(InstalledFault { stall, ..InstalledFault::noted(&[member], format!("thread {name}")) })
 }
 
 /// A control group that contains one process. Dropping it removes the group.

@@ -47,6 +47,13 @@ pub(crate) enum Fault {
     ThinFollower,
     /// The leader is cut off and reconnected every 700 ms.
     Flap,
+    /// The members cannot open connections to each other, while the open ones live on. The leader is killed, so that
+    /// the others have to do without.
+    RefusedConnections,
+    /// The name server answers with a failure. The leader is killed, too.
+    DnsDown,
+    /// The name server takes 3 s for each answer. The leader is killed, too.
+    DnsSlow,
     /// The leader is killed with SIGKILL and restarted when the fault ends.
     KillLeader,
     KillFollower,
@@ -59,6 +66,14 @@ pub(crate) enum Fault {
     StrobeLeader,
     /// The leader gets 5 percent of one CPU.
     StarveLeader,
+    /// The leader's thread for consensus stands still, while its others run on.
+    StallConsensus,
+    /// The same for one of its workers, and for the writers of its log and of its state.
+    StallWorker,
+    StallLogWriter,
+    StallStateWriter,
+    /// The same for one of its remaining kinds of threads.
+    StallOtherThread,
     /// The disk of one member loses power and its process is killed. Data that was not synced is
     /// lost.
     PowerOne,
@@ -115,7 +130,7 @@ pub(crate) enum Fault {
 use Class::{Admin, Clock, Corruption, Disk, Member, Network, Process};
 use Fault as F;
 
-const TABLE: [(Fault, &str, Class); 51] = [
+const TABLE: [(Fault, &str, Class); 59] = [
     (F::IsolateLeader, "isolate-leader", Network),
     (F::DeafLeader, "deaf-leader", Network),
     (F::MuteLeader, "mute-leader", Network),
@@ -135,6 +150,9 @@ const TABLE: [(Fault, &str, Class); 51] = [
     (F::Disorder, "disorder", Network),
     (F::ThinFollower, "thin-follower", Network),
     (F::Flap, "flap", Network),
+    (F::RefusedConnections, "refused-connections", Network),
+    (F::DnsDown, "dns-down", Network),
+    (F::DnsSlow, "dns-slow", Network),
     (F::KillLeader, "kill-leader", Process),
     (F::KillFollower, "kill-follower", Process),
     (F::KillAll, "kill-all", Process),
@@ -143,6 +161,11 @@ const TABLE: [(Fault, &str, Class); 51] = [
     (F::PauseAll, "pause-all", Process),
     (F::StrobeLeader, "strobe-leader", Process),
     (F::StarveLeader, "starve-leader", Process),
+    (F::StallConsensus, "stall-consensus", Process),
+    (F::StallWorker, "stall-worker", Process),
+    (F::StallLogWriter, "stall-log-writer", Process),
+    (F::StallStateWriter, "stall-state-writer", Process),
+    (F::StallOtherThread, "stall-other-thread", Process),
     (F::PowerOne, "power-one", Disk),
     (F::PowerMajority, "power-majority", Disk),
     (F::PowerAll, "power-all", Disk),
@@ -258,6 +281,27 @@ impl Fault {
                 | F::AnswersLost
                 | F::FullDisk
         )
+    }
+
+    /// True if the fault keeps the members from opening connections, and kills the leader meanwhile.
+    pub(crate) fn bars_connections(self) -> bool {
+        self == F::RefusedConnections || self.needs_names()
+    }
+
+    pub(crate) fn needs_names(self) -> bool {
+        matches!(self, F::DnsDown | F::DnsSlow)
+    }
+
+    /// The beginning of the name of the thread that the fault stalls; empty for any other thread.
+    pub(crate) fn stalled_thread(self) -> Option<&'static str> {
+        match self {
+            F::StallConsensus => Some("consensus"),
+            F::StallWorker => Some("tokio-"),
+            F::StallLogWriter => Some("log-writer"),
+            F::StallStateWriter => Some("state-writer"),
+            F::StallOtherThread => Some(""),
+            _ => None,
+        }
     }
 
     /// True if the fault needs the fault library.
