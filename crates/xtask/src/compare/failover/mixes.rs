@@ -14,12 +14,13 @@ use kelson_api::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest,
 };
 use kelson_testkit::cluster::Cluster;
+use kelson_testkit::names::Service;
 use rustix::process::Signal;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
 use super::fault::{delay_syncs, starve};
-use super::{BEFORE, DEADLINE, Failure, Settings, check_puts, client, gap, network};
+use super::{BEFORE, DEADLINE, Failure, Settings, check_puts, client, gap, line, network};
 use crate::compare::{Options, Peer};
 
 /// Selects this measurement on the command line.
@@ -33,6 +34,9 @@ const RATE: u32 = 20;
 const BURST_PUTS: usize = 110;
 const BURST_VALUE_BYTES: usize = 700_000;
 const BURST_WRITERS: usize = 6;
+
+const PAUSE: Duration = Duration::from_millis(700);
+const SLOW_LOOKUP: Duration = Duration::from_secs(3);
 
 /// So long that a restart in the middle of the faults shows.
 const ABANDONED_TTL: u64 = 20;
@@ -56,6 +60,11 @@ struct Mix {
     starved: Option<(usize, u64)>,
     burst_after: Option<Duration>,
     lost: Option<(usize, Loss, Duration)>,
+    round_trip: Option<Duration>,
+    /// Without it, the peer URLs have no names.
+    names: Option<Service>,
+    /// With the time between two pauses.
+    paused: Option<(usize, Duration)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -89,6 +98,17 @@ impl Mix {
                 starved: (random.f64() < 0.3).then(|| (starved, random.u64(60..=300))),
                 burst_after: (random.f64() < 0.3).then_some(burst),
                 lost: (random.f64() < 0.5).then_some((lost, how, lost_after)),
+                round_trip: (random.f64() < 0.35)
+                    .then(|| Duration::from_millis(100 * random.u64(2..=7))),
+                names: (random.f64() < 0.35).then(|| {
+                    if random.bool() { Service::Down } else { Service::Slow(SLOW_LOOKUP) }
+                }),
+                paused: (random.f64() < 0.3).then(|| {
+                    (
+                        random.usize(..=MEMBERS) % MEMBERS,
+                        Duration::from_millis(random.u64(2000..6000)),
+                    )
+                }),
             };
             if mix != Mix::default() {
                 return mix;
@@ -119,6 +139,30 @@ impl Mix {
             if let Some((member, millis)) = self.starved {
                 let process = &cluster.members[index(member)];
                 scope.spawn(move || starve(process, millis, || is_over(member)));
+            }
+            if let Some(round_trip) = self.round_trip {
+                faults.push(scope.spawn(move || {
+                    line::lengthen(cluster, round_trip, || begun.elapsed() >= FAULTS)
+                }));
+            }
+            if let Some((member, every)) = self.paused {
+                scope.spawn(move || {
+                    for round in 1.. {
+                        while begun.elapsed() < every * round && !is_over(member) {
+                            sleep(Duration::from_millis(20));
+                        }
+                        if is_over(member) {
+                            return;
+                        }
+                        // The pause must be over before the member is lost.
+                        let until = Instant::now() + PAUSE;
+                        cluster.signal(index(member), Signal::STOP);
+                        while Instant::now() < until && !is_over(member) {
+                            sleep(Duration::from_millis(10));
+                        }
+                        cluster.signal(index(member), Signal::CONT);
+                    }
+                });
             }
             if let Some(every) = self.reset_every {
                 faults.push(scope.spawn(move || {
@@ -213,7 +257,7 @@ pub(in crate::compare) fn compare(options: &Options) -> Result<(), Box<dyn Error
 }
 
 async fn run(peer: &Peer, mix: &Mix, settings: &Settings) -> Result<Outcome, Failure> {
-    let mut cluster = network::start(&peer.binary, MEMBERS)?;
+    let (mut cluster, name_server) = network::start(&peer.binary, MEMBERS, mix.names.is_some())?;
     cluster.wait_for_version();
     let leader = cluster.leader().await;
     let stays = |member: &usize| mix.lost.is_none_or(|(lost, ..)| lost != *member);
@@ -239,7 +283,10 @@ async fn run(peer: &Peer, mix: &Mix, settings: &Settings) -> Result<Outcome, Fai
     let bursting =
         mix.burst_after.map(|after| tokio::spawn(burst(channels.clone(), BEFORE + after)));
     tokio::time::sleep(BEFORE).await;
+    let serve = |service| name_server.iter().for_each(|server| server.set(service));
+    serve(mix.names.unwrap_or_default());
     mix.inflict(&cluster, leader)?;
+    serve(Service::Up);
 
     let puts = join_all(writers).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     let mut failed = puts.iter().flatten().filter(|put| put.term.is_none()).count();
@@ -370,6 +417,9 @@ mod tests {
             count(|mix| mix.loss.is_some()),
             count(|mix| mix.reset_every.is_some()),
             count(|mix| mix.starved.is_some()),
+            count(|mix| mix.paused.is_some()),
+            count(|mix| mix.round_trip >= Some(Duration::from_millis(600))),
+            count(|mix| mix.names.is_some() && mix.lost.is_some_and(|(lost, ..)| lost == 0)),
             count(|mix| mix.slow_disks.is_some() && mix.burst_after.is_some()),
             count(|mix| mix.slow_disks.is_some() && mix.lost.is_some_and(|(lost, ..)| lost == 0)),
         ];

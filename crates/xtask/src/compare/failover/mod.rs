@@ -2,6 +2,7 @@
 //! that begins its puts on schedule, whether or not earlier ones have ended.
 
 mod fault;
+mod line;
 pub(super) mod mixes;
 mod network;
 
@@ -97,7 +98,7 @@ async fn run(peer: &Peer, fault: Fault, options: &Options) -> Result<Vec<Vec<Put
     let count = options.members.max(3);
     let settings = &options.failover;
     let cluster = match fault.drops_packets() {
-        true => network::start(&peer.binary, count)?,
+        true => network::start(&peer.binary, count, false)?.0,
         false => Cluster::start(peer, count).running,
     };
     cluster.wait_for_version();

@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -10,6 +11,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use kelson_testkit::cluster::Cluster;
+use kelson_testkit::names::NameServer;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::servers;
@@ -36,15 +38,32 @@ pub(super) fn isolated<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T
     ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Starts a cluster. Call it only within [`isolated`].
-pub(super) fn start(binary: &Path, members: usize) -> io::Result<Cluster> {
+/// Starts a cluster, and a name server for its peer URLs if they have names. Call it only within [`isolated`].
+pub(super) fn start(
+    binary: &Path,
+    members: usize,
+    has_names: bool,
+) -> io::Result<(Cluster, Option<NameServer>)> {
     let mut cluster = Cluster::reserved(binary, members);
     let ports = Vec::from_iter(cluster.members.iter().map(|it| it.peer_port.to_string())).join(",");
     let chains = "add table inet faults
         add chain inet faults own { type filter hook output priority 0; }
         add chain inet faults arriving { type filter hook input priority 0; }";
     run("nft -f -", chains)?;
-    let initial = [format!("--initial-cluster={}", cluster.initial_cluster())];
+    let resolv_conf = cluster.dir().join("resolv.conf");
+    let serve =
+        || NameServer::start(Ipv4Addr::LOCALHOST, &resolv_conf, |_| Some(Ipv4Addr::LOCALHOST));
+    let names = has_names.then(serve).transpose()?;
+    let named =
+        |urls: String| if has_names { urls.replace("127.0.0.1", "members.test") } else { urls };
+    let launcher = match has_names {
+        true => format!(
+            "unshare --mount sh -ec 'mount --bind \"$0\" /etc/resolv.conf; exec \"$@\"' '{}'",
+            resolv_conf.display()
+        ),
+        false => String::new(),
+    };
+    let initial = [format!("--initial-cluster={}", named(cluster.initial_cluster()))];
     let binary = std::path::absolute(binary)?;
     for member in 0..members {
         let script = cluster.dir().join(format!("start{member}"));
@@ -55,18 +74,20 @@ pub(super) fn start(binary: &Path, members: usize) -> io::Result<Cluster> {
             &format!("{rule} tcp dport {{ {ports} }} skgid {group} ct mark set {group}"),
         )?;
         let text = format!(
-            "#!/bin/sh\nexec setpriv --regid={group} --clear-groups '{}' \"$@\"\n",
+            "#!/bin/sh\nexec {launcher} setpriv --regid={group} --clear-groups '{}' \"$@\"\n",
             binary.display()
         );
         fs::write(&script, text)?;
         fs::set_permissions(&script, fs::Permissions::from_mode(0o700))?;
         cluster.members[member].binary = script;
         cluster.members[member].flags = servers::FLAGS.map(str::to_owned).into();
+        let url = named(cluster.peer_url(member));
+        cluster.members[member].flags.push(format!("--initial-advertise-peer-urls={url}"));
         cluster.spawn_finding(member, &initial);
     }
     (0..members).for_each(|member| cluster.wait_ready(member));
     std::thread::sleep(Duration::from_millis(1500));
-    Ok(cluster)
+    Ok((cluster, names))
 }
 
 /// Drops this share of the packets from and to these members, in addition to earlier losses.
@@ -96,7 +117,7 @@ pub(super) fn reset(cluster: &Cluster, member: usize) -> io::Result<()> {
     run(&format!("ss -tK state established dport = :{}", cluster.members[member].peer_port), "")
 }
 
-fn run(line: &str, input: &str) -> io::Result<()> {
+pub(super) fn run(line: &str, input: &str) -> io::Result<()> {
     let mut words = line.split(' ');
     let mut child = Command::new(words.next().unwrap_or_default())
         .args(words)
