@@ -47,7 +47,7 @@ const TURNS: Test = Test::Etcd("mixed::window_random::etcd_3_7_and_kelson_take_t
 const SEEDS: &str = "1..41";
 
 /// All mutants, in the order of the claims.
-pub(crate) const MUTANTS: [Pairing; 85] = [
+pub(crate) const MUTANTS: [Pairing; 87] = [
     of("local-reads", ALONE),
     of(
         "late-readers",
@@ -93,6 +93,10 @@ pub(crate) const MUTANTS: [Pairing; 85] = [
         "repeat-appended",
         Test::Cargo("failover", "a_reset_connection_fails_no_write_and_none_applies_twice"),
     ),
+    of(
+        "forgotten-refused",
+        Test::Cargo("repeats", "only_a_member_that_knows_it_says_that_a_batch_is_not_appended"),
+    ),
     of("revision-per-change", WATCHERS),
     of("revision-forgotten", Test::Script("kv/restart")),
     of("applied-behind", Test::Cargo("crash", "every_acknowledged_write_survives_kill_9")),
@@ -112,6 +116,10 @@ pub(crate) const MUTANTS: [Pairing; 85] = [
     of("keepalive-forgotten", Test::Cargo("cluster", "leases_live_through_any_member")),
     of("lease-forever", Test::Cargo("promises", "a_lease_ends_in_time_whoever_leads")),
     of("lease-id-reused", Test::Script("lease/basics")),
+    of(
+        "renewal-unproven",
+        Test::Cargo("leases", "a_leader_whose_consensus_stands_still_renews_no_lease_that_ends"),
+    ),
     of("lease-by-name", Test::Cargo("leases", "an_id_that_is_granted_again_has_its_own_time")),
     of("lease-ttl-forgotten", Test::Script("kv/restart")),
     of("lease-keys-forgotten", Test::Script("kv/restart")),
