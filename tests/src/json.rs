@@ -212,7 +212,18 @@ pub fn normal(line: &str) -> String {
             }
         }
     }
-    out
+    without_repeated_message(out)
+}
+
+/// Kelson and etcd 3.5 repeat the message of an error as `error`; later releases do not.
+fn without_repeated_message(line: String) -> String {
+    let parts = line.strip_prefix("{\"error\":").and_then(|rest| rest.split_once(",\"code\":"));
+    match parts {
+        Some((text, rest)) if rest.ends_with(&format!("\"message\":{text}}}")) => {
+            format!("{{\"code\":{rest}")
+        }
+        _ => line,
+    }
 }
 
 fn differs(text: &str) -> bool {

@@ -194,7 +194,8 @@ fn sizes_and_times_are_limited() {
     assert_eq!((status, body.contains("grpc: received message larger than max")), (429, true));
     let (status, body) =
         post(server.client_port, "/v3/lock/lock", "Grpc-Timeout: 1n\r\n", "{\"name\":\"YQ==\"}");
-    let text = "{\"code\":4,\"message\":\"context deadline exceeded\"}";
+    let text =
+        r#"{"error":"context deadline exceeded","code":4,"message":"context deadline exceeded"}"#;
     assert_eq!((status, body.as_str()), (504, text));
 }
 
@@ -250,7 +251,8 @@ async fn streams_run_over_websocket() {
     assert!(receive(&mut range).await.is_none(), "there is one answer only");
     let mut range = socket(port, "/v3/kv/range", None).await.expect("a connection");
     range.send(Message::text("{}")).await.expect("sent");
-    let error = json!({ "code": 3, "message": "etcdserver: key is not provided" });
+    let text = "etcdserver: key is not provided";
+    let error = json!({ "error": text, "code": 3, "message": text });
     assert_eq!(receive(&mut range).await, Some(error));
 }
 

@@ -37,6 +37,15 @@ pub(crate) fn of_status(status: &Status) -> String {
     format!("{{{}}}", parts.join(","))
 }
 
+/// The error of a unary call. It repeats the message as `error`, where the clients of etcd 3.4 and 3.5 read it.
+pub(crate) fn of_failed_call(status: &Status) -> String {
+    let json = of_status(status);
+    match status.message() {
+        "" => json,
+        text => format!("{{\"error\":{},{}", serde_json::Value::from(text), &json[1..]),
+    }
+}
+
 /// One line of a stream: the JSON as field `name`, with the characters escaped that Go escapes for
 /// HTML.
 pub(crate) fn line(name: &str, json: &str) -> String {

@@ -196,7 +196,7 @@ impl Gateway {
         let response = async move { self.begin(route, &headers, chunks, true).await };
         stream::once(response)
             .flat_map(|response| match response {
-                Err(status) => one_line(Text::whole(json::of_status(&status))),
+                Err(status) => one_line(Text::whole(json::of_failed_call(&status))),
                 Ok(CallResponse::Empty) => stream::empty().boxed(),
                 Ok(CallResponse::Single(text)) => one_line(text),
                 Ok(CallResponse::Stream(lines)) => lines,
@@ -330,7 +330,7 @@ where
 /// The response to a call that failed before its first message.
 fn error_response(status: &Status) -> HttpResponse {
     let mut response =
-        json_response(http_code(status.code()), Full::new(json::of_status(status).into()));
+        json_response(http_code(status.code()), Full::new(json::of_failed_call(status).into()));
     if status.code() == Code::Unauthenticated
         && let Ok(text) = HeaderValue::from_str(status.message())
     {
