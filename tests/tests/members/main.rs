@@ -17,9 +17,8 @@ mod slow {
     mod plain_http;
     mod recover;
     mod repair;
-    pub(crate) mod restores;
     mod repeats;
-    mod restores;
+    pub(crate) mod restores;
     mod space;
     pub(crate) mod timelines;
     mod undelete;

@@ -13,16 +13,18 @@ use crate::core::connect::{PeerConnector, channel_to};
 
 /// The beginning of a connection, with empty settings.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-/// What the peer port of etcd 3.6 and 3.7 answers to that, without the date.
-const ETCD_REFUSAL: [&str; 3] =
+/// What a Go program answers to that, without the date: the peer port of etcd 3.6 and 3.7, but also a proxy.
+const GO_REFUSAL: [&str; 3] =
     ["HTTP/1.1 400 Bad Request", "Connection: close", "Content-Length: 0"];
 const ANSWER_TIME: Duration = Duration::from_secs(10);
 
 /// What a peer URL does with HTTP/2.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Http2Answer {
-    /// A gRPC server answers a call, or the refusal of an etcd arrives untouched.
+    /// A gRPC server answers a call.
     Passes,
+    /// It is refused as etcd refuses it, and no proxy shows. Kelson never answers so.
+    Refused,
     /// The connection is closed without a word. So does etcd 3.5 with TLS, and a member that refuses the
     /// certificate.
     Closed,
@@ -52,6 +54,11 @@ pub async fn probe_http2(
             [0, _, _, 4, ..] => call(connect, url).await?,
             other => of_http1(&String::from_utf8_lossy(other)),
         };
+        let is_like_etcd = matches!(answer, Http2Answer::Refused | Http2Answer::Closed);
+        if is_like_etcd && drops_hop_headers(connect, url).await.unwrap_or(false) {
+            let how = "it refuses HTTP/2, and passes HTTP/1.1 on to etcd";
+            return Ok((Http2Answer::Proxy(how.to_owned()), round_trip));
+        }
         Ok((answer, round_trip))
     };
     tokio::time::timeout(ANSWER_TIME, probing).await?
@@ -59,14 +66,33 @@ pub async fn probe_http2(
 
 fn of_http1(text: &str) -> Http2Answer {
     let head = text.lines().take_while(|line| !line.is_empty());
-    if head.clone().filter(|line| !line.starts_with("Date: ")).eq(ETCD_REFUSAL) {
-        return Http2Answer::Passes;
+    if head.clone().filter(|line| !line.starts_with("Date: ")).eq(GO_REFUSAL) {
+        return Http2Answer::Refused;
     }
     let telling =
         head.enumerate().filter(|(number, line)| *number == 0 || line.starts_with("Server: "));
     let telling = Vec::from_iter(telling.map(|(_, line)| line)).join(", ");
     let shown = String::from_iter(telling.chars().take(80));
     Http2Answer::Proxy(format!("it answers HTTP/2 with {shown:?}"))
+}
+
+/// Whether a proxy for HTTP stands before an etcd. Such a proxy must drop each header that `Connection` names. On
+/// this path, etcd refuses the header of a foreign cluster with 412, and otherwise the empty body with 400.
+async fn drops_hop_headers(connect: &PeerConnector, url: &str) -> io::Result<bool> {
+    let host = url.split_once("://").map_or(url, |(_, host)| host);
+    let answers = async |hop_headers: &str, status: &str| {
+        let mut stream = connect(url.to_owned()).await?;
+        let request = format!(
+            "GET /members/hashkv HTTP/1.1\r\nHost: {host}\r\nX-Etcd-Cluster-ID: 0\r\n\
+             Connection: close{hop_headers}\r\n\r\n"
+        );
+        stream.write_all(request.as_bytes()).await?;
+        stream.flush().await?;
+        let mut first = [0; "HTTP/1.1 200".len()];
+        stream.read_exact(&mut first).await?;
+        io::Result::Ok(first.ends_with(status.as_bytes()))
+    };
+    Ok(answers("", "412").await? && answers(", X-Etcd-Cluster-ID", "400").await?)
 }
 
 /// A proxy may take HTTP/2, and speak HTTP/1.1 to its member.
@@ -115,7 +141,7 @@ mod tests {
         let etcd = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nDate: now\r\nContent-Length: 0\r\n\r\n";
         let proxy = "HTTP/1.1 400 Bad Request\r\nServer: nginx\r\nConnection: close\r\n\r\n<html>";
         for (text, expected) in
-            [(etcd, "Passes"), (proxy, "Request, Server: nginx"), ("", "Closed")]
+            [(etcd, "Refused"), (proxy, "Request, Server: nginx"), ("", "Closed")]
         {
             let serve = move |mut far: DuplexStream| async move {
                 far.read_exact(&mut [0; PREFACE.len()]).await.expect("the preface");
@@ -123,6 +149,20 @@ mod tests {
             };
             let answer = answer_of(serve).await;
             assert!(answer.contains(expected), "{answer}");
+        }
+        for (is_proxy, expected) in [(false, "Ok(Refused"), (true, "Ok(Proxy")] {
+            let serve = move |mut far: DuplexStream| async move {
+                let mut request = [0; 1024];
+                let len = far.read(&mut request).await.expect("a request");
+                let request = String::from_utf8_lossy(&request[..len]);
+                let is_dropped = is_proxy && request.contains("close, X-Etcd-Cluster-ID");
+                let is_foreign = request.contains("X-Etcd-Cluster-ID: ") && !is_dropped;
+                let text =
+                    if is_foreign { "HTTP/1.1 412 Precondition Failed\r\n\r\n" } else { etcd };
+                far.write_all(text.as_bytes()).await.expect("an answer");
+            };
+            let answer = answer_of(serve).await;
+            assert!(answer.starts_with(expected), "{answer}");
         }
         for (status, kind, expected) in [
             (200, "application/grpc", "Ok(Passes"),

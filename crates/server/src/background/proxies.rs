@@ -33,6 +33,11 @@ pub(super) async fn run(app: App) {
         for ((id, url), answer) in urls.into_iter().zip(probed) {
             match answer {
                 Ok((Http2Answer::Proxy(how), _)) => note_proxy(&app, id, url, how),
+                Ok((Http2Answer::Refused, _)) if id == own => {
+                    note_proxy(&app, id, url, "it refuses HTTP/2".to_owned());
+                }
+                // So does a proxy for TCP that takes its member for down.
+                Ok((Http2Answer::Closed, _)) if !app.node.runs_etcd(id) => {}
                 Ok(_) => {
                     app.probes.http1_proxies.lock().remove(&url);
                     passing.insert((id, url));
