@@ -34,6 +34,8 @@ pub(crate) struct Progress {
     contact: LeaderContact,
     /// The longest recent round trip of a heartbeat, and when it has ended.
     round_trip: Mutex<(Duration, Instant)>,
+    /// When the thread of consensus has last looked at the status.
+    pub(crate) looked: Mutex<Instant>,
     shown: ShownStatus,
     pub(crate) failures: LeaderFailures,
     pub(crate) disk: DiskBacklog,
@@ -186,6 +188,7 @@ impl Progress {
             },
             contact: LeaderContact::default(),
             round_trip: Mutex::new((Duration::ZERO, Instant::now())),
+            looked: Mutex::new(Instant::now()),
             shown: ShownStatus {
                 term: AtomicU64::new(voted_term),
                 is_learner: AtomicBool::new(false),

@@ -138,6 +138,10 @@ pub(crate) fn quorum_acknowledged(raft: &Raft, progress: &Progress) -> Option<In
     now.checked_sub(acknowledged.elapsed())
 }
 
+/// The only voter needs no acknowledgment. It counts as leader until its consensus has stood still for so long,
+/// or for an election timeout if that is longer.
+const STANDSTILL: Duration = Duration::from_secs(5);
+
 /// How recent the signs of a leader are.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaderSigns {
@@ -158,7 +162,8 @@ impl LeaderSigns {
         let silence = since_quorum_acked.into_iter().chain(since_contact).min();
         LeaderSigns {
             silence: silence.unwrap_or_default(),
-            has_quorum: since_quorum_acked.is_some_and(|since| since < quorum_timeout),
+            has_quorum: since_quorum_acked.is_some_and(|since| since < quorum_timeout)
+                && progress.looked.lock().elapsed() < STANDSTILL.max(election_timeout),
             // Watches that require a leader then end, and their clients turn to another member.
             has_leader_contact: since_contact.is_some_and(is_recent)
                 && !progress.disk.is_exhausted(),
@@ -187,6 +192,7 @@ pub(crate) async fn publish_changes(
     let mut leaders = Leaders::new(member_id, term, timing.election_timeout);
     loop {
         let server_metrics = metrics.borrow_watched().clone();
+        *progress.looked.lock() = std::time::Instant::now();
         let signs = LeaderSigns::now(&raft, &progress, timing.election_timeout);
         let mut seen = None;
         status.send_if_modified(|status| {

@@ -33,6 +33,10 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 /// A shorter time between two looks at the quorum is no pause, however short the election timeout is.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
+/// For how long after its last quorum a leader renews leases without asking. It depends on no flag, because the
+/// successor, whose grace must cover it, may have other ones.
+const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
+
 /// Most leases that one scan ends; the others wait for the next scan. Source: etcd ends at most a
 /// thousand per second.
 const SCAN_MAX: usize = 100;
@@ -240,7 +244,7 @@ impl Lessor {
     /// renewal. It rests on the clock alone, so it also holds while consensus or the process stands still.
     fn is_acknowledged(&self) -> bool {
         let acknowledged = self.app.node.quorum_acknowledged();
-        acknowledged.is_some_and(|at| at.elapsed() < self.app.limits.election_timeout)
+        acknowledged.is_some_and(|at| at.elapsed() < RENEWAL_WINDOW)
     }
 
     /// Ends expired leases while this member leads, until the future is dropped.
@@ -418,11 +422,10 @@ impl Lessor {
         self.tenure.lock().promotion == Some(promotion)
     }
 
-    /// The time that a new leader adds to all leases. The previous leader may have renewed leases for an
-    /// election timeout after its last quorum ([`Lessor::is_acknowledged`]). The rest is a margin, because the
-    /// two have different clocks.
+    /// The time that a new leader adds to all leases. The previous leader may have renewed leases for
+    /// [`RENEWAL_WINDOW`] after its last quorum. The rest is a margin for the clients to find the new one.
     fn grace(&self) -> Duration {
-        self.app.limits.election_timeout + 4 * self.app.limits.heartbeat
+        self.app.limits.election_timeout.max(RENEWAL_WINDOW) + 4 * self.app.limits.heartbeat
     }
 
     /// Asks a quorum whether this member still leads, before any lease is ended. After a suspension

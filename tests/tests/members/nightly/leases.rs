@@ -238,6 +238,34 @@ async fn a_leader_whose_consensus_stands_still_renews_no_lease_that_ends() {
     assert_eq!(status.leader, 0, "it knows no leader any more");
 }
 
+/// The leader's election timeout said for how long it renewed alone, and its successor's what was added.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_election_timeout_lets_no_leader_renew_without_a_quorum() {
+    let cluster = start::cluster(3, &["--election-timeout=5000"]);
+    let leader = cluster.leader().await;
+    let mut holder = LeaseClient::new(cluster.channel(leader));
+    grant(&mut holder, 1, 600).await;
+    [1, 2].into_iter().for_each(|step| cluster.pause((leader + step) % 3));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let answer = tokio::time::timeout(Duration::from_secs(1), renew(&mut holder, 1)).await;
+    assert!(!matches!(answer, Ok(Ok(_))), "{answer:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_member_knows_no_leader_while_its_consensus_stands_still() {
+    let cluster = start::cluster(1, &[]);
+    cluster.leader().await;
+    let mut threads = stall::threads(cluster.pid(0).expect("it runs")).expect("its threads");
+    threads.retain(|(_, name)| name == "consensus");
+    let stall = Stall::of(&Vec::from_iter(threads.iter().map(|(id, _)| *id))).expect("a stall");
+    eventually_async("it knows no leader", async || {
+        calls::try_status(&cluster.channel(0)).await.is_ok_and(|status| status.leader == 0)
+    })
+    .await;
+    drop(stall);
+    cluster.leader().await;
+}
+
 /// A follower that still heard the leader without a quorum took over times that had run on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn time_without_a_quorum_counts_against_no_lease() {
