@@ -383,6 +383,12 @@ impl Member {
 }
 
 impl Report {
+    /// Whether the report was made for a client without a login, which sees no names, addresses or events.
+    #[must_use]
+    pub fn is_anonymous(&self) -> bool {
+        self.is_restricted && self.members.iter().all(|member| member.name == member.id)
+    }
+
     /// The events of all members that have answered.
     pub fn events(&self) -> impl Iterator<Item = &Event> {
         self.states().flat_map(|(_, state)| &state.events)

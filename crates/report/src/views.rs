@@ -18,29 +18,40 @@ pub fn combine_with(first: Report, others: Vec<Report>, causes: &Causes) -> Repo
         let has_leader = view.states().any(|(_, state)| state.has_leader);
         (has_leader, view.states().count(), !view.is_restricted)
     };
-    let mut best = first;
-    let mut running = ids_with_state(&best);
-    for view in others {
-        // Another cluster may have taken the address of a member.
-        if view.cluster_id != best.cluster_id {
-            continue;
-        }
-        running.extend(ids_with_state(&view));
-        if weight(&view) > weight(&best) {
-            best = view;
-        }
+    // Another cluster may have taken the address of a member.
+    let others = Vec::from_iter(others.into_iter().filter(|it| it.cluster_id == first.cluster_id));
+    let views = || std::iter::once(&first).chain(&others);
+    let running = Vec::from_iter(views().flat_map(ids_with_state));
+    let heavier = |best, view| if weight(view) > weight(best) { view } else { best };
+    let mut best = views().fold(&first, heavier).clone();
+    let named = views().find(|view| !view.is_anonymous()).filter(|_| best.is_anonymous());
+    if let Some(named) = named {
+        take_names(&mut best, named);
     }
     let is_cut_off = |member: &&mut Member| member.state.is_none() && running.contains(&member.id);
     best.members.iter_mut().filter(is_cut_off).for_each(|member| member.is_cut_off = true);
     // Otherwise the findings stay those of the member, which may be of a newer version.
-    if best
-        .members
-        .iter()
-        .any(|member| member.is_cut_off || member.is_unreachable || !member.client_error.is_empty())
+    if named.is_some()
+        || best.members.iter().any(|member| {
+            member.is_cut_off || member.is_unreachable || !member.client_error.is_empty()
+        })
     {
         best.findings = findings::find(&best, causes);
     }
     best
+}
+
+/// A member that is not ready shows no names to anybody, but its view may be the fullest.
+fn take_names(anonymous: &mut Report, named: &Report) {
+    for member in &mut anonymous.members {
+        let Some(known) = named.members.iter().find(|it| it.id == member.id) else { continue };
+        if anonymous.served_by == member.id {
+            anonymous.served_by.clone_from(&known.name);
+        }
+        member.name.clone_from(&known.name);
+        member.client_urls.clone_from(&known.client_urls);
+        member.peer_urls.clone_from(&known.peer_urls);
+    }
 }
 
 fn ids_with_state(view: &Report) -> Vec<String> {

@@ -28,7 +28,7 @@ pub(super) async fn events(matches: &ArgMatches) -> Result<(), Failure> {
 
 async fn of_cluster(settings: &Settings) -> Result<Vec<events::Event>, Failure> {
     let views = opinions::ask(settings, false).await?.views;
-    if views.iter().all(opinions::is_anonymous) {
+    if views.iter().all(|view| view.is_anonymous()) {
         return Err(Failure::error(
             "the events need a member that is ready and, with users, --user root. Without a leader, run \
              `kelson events --data-dir DIR` on the machine of a member",

@@ -221,18 +221,13 @@ impl Opinions {
         // Such a view has no URLs, so only the number of closed endpoints can be compared.
         let closed = BTreeSet::from_iter(self.silent.iter().map(|it| &it.address)).len();
         let are_all_closed = self.silent.iter().all(|silence| silence.kind == Kind::Closed);
-        for view in self.views.iter_mut().filter(|view| is_anonymous(view)) {
+        for view in self.views.iter_mut().filter(|view| view.is_anonymous()) {
             let silent = Vec::from_iter(view.members.iter_mut().filter(|it| it.is_silent()));
             if are_all_closed && closed >= silent.len() {
                 silent.into_iter().for_each(|member| member.is_unreachable = true);
             }
         }
     }
-}
-
-/// Whether the report was made for a client without a login, which sees no names, addresses or events.
-pub(super) fn is_anonymous(view: &Report) -> bool {
-    view.is_restricted && view.members.iter().all(|member| member.name == member.id)
 }
 
 /// The client URLs of the members that the first view lacks, unless a view has all.
