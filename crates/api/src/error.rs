@@ -201,6 +201,12 @@ errors! {
     UnknownMethod = Unknown, "etcdserver: unknown method";
     /// grpc.health.v1 asked for an unknown service.
     UnknownHealthService = NotFound, "unknown service";
+    /// The name of a user or role is longer than a key of etcd's database. etcd ends at such a name.
+    NameTooLong = InvalidArgument, "etcdserver: the name of a user or role may have at most 32768 bytes";
+    /// Beside etcd or within a rollback window, etcd would apply the grant without narrowing the permission.
+    GrantCannotNarrow = FailedPrecondition, "etcdserver: etcd would keep the wider permission, because the role has several with this key: revoke it, and grant it again";
+    /// Within its rollback window, the only voter cannot commit the addition of a second one.
+    SecondVoterInWindow = FailedPrecondition, "etcdserver: a second voter cannot be added within the rollback window: add it with --learner and promote it, or run `kelson finalize` first";
     /// A deposed leader refused to renew a lease.
     NotPrimaryLessor = Unknown, "not a primary lessor";
 }

@@ -5,6 +5,7 @@
 //!
 //! - `core`: what everything else uses: openraft's types, their encoding, settings, errors.
 //! - `admission`: the rule that keeps out members that lost data, and former incarnations.
+//! - `plan`: decides from facts what a start does.
 //! - `peers`: the other members: their URLs, their identities and the connections to them.
 //! - `rollback`: keeps etcd's files current during the rollback window.
 //! - `storage`: openraft's log and state machine, the callers that wait for them, the status.
@@ -16,7 +17,6 @@
 //!   not run.
 //! - `etcd`: translates the messages to and from members that run etcd.
 //! - `node`: a running member: starts all of the above and passes each call on.
-//! - `former_paths`: what has another name now, under its old one.
 //!
 //! A write passes `proposer` (admission, batching) -> openraft -> `log_store` (fsync on the log's
 //! writer thread) -> openraft (commit) -> `state_machine` (apply) -> the caller, which is
@@ -29,11 +29,11 @@
 mod admission;
 mod core;
 mod etcd;
-mod former_paths;
 mod membership;
 mod node;
 mod offline;
 mod peers;
+mod plan;
 mod requests;
 mod rollback;
 mod snapshot;
@@ -41,7 +41,7 @@ mod storage;
 mod transport;
 
 pub use self::core::codec::DecodeError;
-pub use self::core::config::{CompletionHook, NodeConfig, Simulated, StartReport};
+pub use self::core::config::{CompletionHook, NodeConfig, Simulated, Standby, StartReport};
 pub use self::core::connect::{
     PeerConnector, PeerIo, authority_of, channel_to, lazy_channel, plain_connector,
 };
@@ -56,10 +56,10 @@ pub use self::core::propose_error::ProposeError;
 pub use self::core::ticker::Ticker;
 #[doc(hidden)]
 pub use etcd::message as etcd_message;
-pub use former_paths::*;
+pub use membership::join::NO_DATA;
 pub use membership::member_change::MemberChange;
 pub use membership::succession::Opinions;
-pub use node::{Ending, FailoverState, Node, is_repairing};
+pub use node::{Ending, FailoverState, Node};
 pub use offline::check::{CheckReport, check};
 pub use offline::dump::{DecodedRecord, DumpError, decode_log};
 pub use offline::export::{
@@ -70,6 +70,7 @@ pub use offline::readdress::readdress;
 pub use offline::recover::{bump_revision, make_survivor, replace_member};
 pub use offline::replay::replay_into;
 pub use offline::restore::{Restore, RestoreError, restore, restore_decompressed};
+pub use offline::salvage::{Losses, salvage};
 pub use offline::survey::{PeerAnswer, Survey, ask_member, survey};
 pub use offline::takeover::{PreparedTakeover, prepare_takeover};
 pub use peers::PeerChannel;

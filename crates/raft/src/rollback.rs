@@ -4,13 +4,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kelson_storage::etcd::{LogChange, RollbackWindow, WindowEnd};
-use kelson_storage::log::Log;
-use kelson_storage::{DataDir, Reader};
+use kelson_storage::Reader;
+use kelson_storage::etcd::{LogChange, RaftSnapshot, RollbackWindow, WindowEnd};
+use kelson_storage::log::{Log, LogCopy};
 use parking_lot::Mutex;
 
 use crate::core::codec;
-use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
 use crate::core::etcd_entry::{fits, for_etcd};
 use crate::core::names::member_name;
@@ -43,6 +42,7 @@ impl RollbackSettings {
 
 pub(crate) struct Rollback {
     pub(crate) window: Arc<RollbackWindow>,
+    log: Log,
     reader: Reader,
     member_id: u64,
     quota_flag: i64,
@@ -53,25 +53,6 @@ pub(crate) struct Rollback {
 }
 
 impl Rollback {
-    /// The member's window, if it has one. One that ends at once frees its files, because opening the state
-    /// may need their room. Blocks.
-    pub(crate) fn find(
-        data_dir: &DataDir,
-        config: &NodeConfig,
-        settings: RollbackSettings,
-    ) -> Result<Option<RollbackWindow>, StartError> {
-        let outside = config.outside_log();
-        let found = RollbackWindow::find(data_dir, outside.as_ref(), !config.unsafe_no_fsync)?;
-        let Some(window) = found else { return Ok(None) };
-        if !settings.is_enabled || config.force_new_cluster {
-            window.end(WindowEnd::TurnedOff);
-        }
-        if !window.is_open() {
-            let _repeated_when_the_member_runs = window.free_files();
-        }
-        Ok(Some(window))
-    }
-
     /// Brings etcd's files up to date, and makes the log wait for them. Blocks.
     pub(crate) fn resume(
         window: RollbackWindow,
@@ -83,6 +64,7 @@ impl Rollback {
     ) -> Result<Arc<Self>, StartError> {
         let rollback = Self {
             window: Arc::new(window),
+            log: log.clone(),
             reader: reader.clone(),
             member_id,
             quota_flag: settings.quota_flag,
@@ -109,8 +91,32 @@ impl Rollback {
         }
         changes.push(LogChange::Commit(reader.applied().index));
         window.resume(agreed, changes);
+        window.place_stand_in(|index| rollback.describe_at(index));
         log.keep_copy(window.clone())?;
         Ok(Arc::new(rollback))
+    }
+
+    /// etcd's description of the state at an entry, if the members have not changed since.
+    fn describe_at(&self, index: u64) -> Option<RaftSnapshot> {
+        let (mut snapshot, (since, membership)) = self.reader.describe_for_etcd().ok()?;
+        let at = self.log.id_at(index).unwrap_or(self.log.purged());
+        let is_same = at.index == index && (since.index..=snapshot.metadata.index).contains(&index);
+        snapshot.metadata.index = index;
+        snapshot.metadata.term = at.term;
+        let fits = fits(&snapshot.metadata, &codec::decode_membership(membership).ok()?);
+        (is_same && fits).then_some(snapshot)
+    }
+
+    /// Tells etcd's log what is committed, which it otherwise learns with the next entry. `etcd
+    /// --force-new-cluster` drops all later entries. Blocks.
+    pub(crate) fn record_commit(&self) {
+        let applied = self.reader.applied();
+        // The log lacks the entries of a snapshot that is being installed.
+        if applied.index > self.window.committed() && self.log.id_at(applied.index) == Some(applied)
+        {
+            self.commit(applied.index);
+            self.window.sync();
+        }
     }
 
     /// Call this and the next three before the log gets the operation.
@@ -194,10 +200,20 @@ impl Rollback {
     }
 
     fn check(&self) {
-        if self.reader.rollback_windows_ended_at() > self.window.opened_at() {
+        if self.reader.rollback_windows_ended_at() > self.window.opened_at()
+            && self.is_state_sound()
+        {
             self.window.end(WindowEnd::Decided);
         }
         self.window.check_room(self.reader.disk_space(), 0);
+        self.record_commit();
+        self.window.note_time();
+    }
+
+    /// Reads each row, because etcd's files may have the only sound copy of one. Damage starts the process
+    /// again, and that start keeps them. Blocks.
+    fn is_state_sound(&self) -> bool {
+        self.reader.hash_kv(0).is_ok()
     }
 
     /// Returns when the next renewal may begin.
@@ -225,6 +241,10 @@ impl Rollback {
             tracing::info!(event = "rollback-ended", detail, "ended the rollback window");
         }
         let _renewal = self.renewal.lock();
+        // Giving up could not wait for this.
+        if self.window.given_up().is_some() && !self.is_state_sound() {
+            return;
+        }
         if let Err(error) = self.window.free_files() {
             tracing::warn!(%error, "files of etcd are left until the next start");
         }

@@ -27,15 +27,16 @@ mod transfer;
 mod wal;
 
 pub use backend::addresses::Addresses;
-pub use backend::dir::{DataDir, Identity, is_foreign};
+pub use backend::dir::{DataDir, Identity, Owner, is_foreign};
 pub use backend::disk_space::{DiskSpace, volume_bytes};
 pub use backend::exchange::{check_movable, place_member};
 pub use backend::marks::Fence;
 pub use backend::persist::on_damage;
 pub use backend::pin::with_real_paths;
-pub use backend::recover::is_reading_abandoned;
+pub use backend::recover::{Checkpoint, is_reading_abandoned};
 pub use backend::rewrite::DefragmentError;
 pub use backend::rollback::log_dir;
+pub use backend::salvage::{Salvaged, salvage_state};
 pub use base::blocking::blocking;
 pub use base::error::OpenError;
 pub use base::failpoint;
@@ -45,7 +46,7 @@ pub use base::sync_delay::SYNC_DELAY_VARIABLE;
 pub use base::times::{DurationHistogram, StoreTimes, first_range_of, logged_range};
 pub use base::types::{
     AuthRows, Changes, CompactionTicket, Fatal, FeedEvent, GrantedLease, LeaseRow, LogId, Outcome,
-    Position, RecentRevisions, Reply, RevisionEvents, RevisionKey, Row, Sizes, Stats,
+    Position, RecentRevisions, Reply, RevisionEvents, RevisionKey, Row, Rules, Sizes, Stats,
 };
 pub use etcd::hash::HashKv;
 pub use etcd::snapshot::{SnapshotFile, storage_version};
@@ -62,7 +63,7 @@ pub use mvcc::reader::Reader;
 pub use mvcc::store::Store;
 pub use mvcc::streamed::{StreamChunk, StreamedRange};
 pub use mvcc::usage::{Figures, Usage, kind_and_group};
-pub use open::{open, open_in};
+pub use open::{Depth, FoundState, SoundState, StateSummary, open};
 pub use transfer::{ReceivedState, StateReceiver, StateSender, TRANSFER_VERSION, TransferError};
 
 /// The raft log. Other crates know the module `wal` by this name.

@@ -1,16 +1,21 @@
-//! Opens the state of a member. The caller must have locked the data directory and opened the log.
+//! Opens the state of a member in two steps: reading it changes nothing, and starting on it does. The
+//! caller must have locked the data directory.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::backend::dir::DataDir;
+use bytes::Bytes;
+use kelson_api::etcdserverpb::Member;
+
+use crate::backend::dir::sync_dir;
 use crate::backend::disk_space::volume_bytes;
 use crate::backend::engine::Values;
-use crate::backend::generation::StateDir;
+use crate::backend::generation::{StateDir, remove_superseded};
 use crate::backend::persist::{PersistConfig, PersistProgress, Persister};
-use crate::backend::recover::recover;
+use crate::backend::recover::{self, Checkpoint, Found, OpenedGeneration, RecoveredState};
 use crate::base::error::OpenError;
 use crate::base::options::Options;
+use crate::base::types::LogId;
 use crate::mvcc::load::{Loader, RowRun};
 use crate::mvcc::reader::Reader;
 use crate::mvcc::state::StorageConfig;
@@ -20,78 +25,201 @@ use crate::wal::DurableIndex;
 /// A checkpoint has to fit into the reserve of a small volume, so it takes at most this part of one.
 const VOLUME_PART: u64 = 32;
 
-/// Opens the state of a member, or creates an empty one in a new directory. The data directory must
-/// be locked and the log open. All keys are read and checked, which takes seconds per million. The
-/// values of a large state follow in the background; damage in them ends the process, and the next
-/// call finds it.
+/// Opens the state in `options.data_dir`, or creates an empty one if there is none. This is for a store
+/// by itself: only with the log can a member tell a new state from a lost one.
 ///
 /// # Errors
-/// See `OpenError`. After an error the directory is unchanged, with one exception: a damaged state
-/// that the log can rebuild has been moved to `member/state.bad-N`.
+/// See `OpenError`. The directory is unchanged.
 pub fn open(options: &Options, durable: DurableIndex) -> Result<(Store, Reader), OpenError> {
-    open_for(Use::Member, options.data_dir.join("member").join("state"), options, durable)
+    let member_dir = options.data_dir.join("member");
+    match FoundState::read(&member_dir, options, Depth::Keys)? {
+        FoundState::Absent => SoundState::create(&member_dir, options)?.start(durable),
+        FoundState::Sound(state) => state.start(durable),
+        FoundState::Damaged(error, _) => Err(error),
+    }
 }
 
-/// As [`open`], but in this directory instead of `options.data_dir`.
-///
-/// # Errors
-/// As [`open`].
-pub fn open_in(
-    dir: &DataDir,
-    options: &Options,
-    durable: DurableIndex,
-) -> Result<(Store, Reader), OpenError> {
-    open_for(Use::Member, dir.state_dir(), options, durable)
+/// How much of a state is checked before it counts as sound.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Depth {
+    /// The values of a large state follow in the background. Damage in them ends the process, and the
+    /// next reading finds it.
+    Keys,
+    /// All of it.
+    Values,
+}
+
+/// What a member has in the place of its state.
+pub enum FoundState {
+    /// Nothing, or what an interrupted creation has left.
+    Absent,
+    /// One that has passed its checks.
+    Sound(SoundState),
+    /// The damage, and the last checkpoint if that can be read.
+    Damaged(OpenError, Option<Checkpoint>),
+}
+
+impl FoundState {
+    /// Reads the state in the directory `member`, which takes seconds per million keys. Files change only as
+    /// sled changes them when it opens a database.
+    ///
+    /// # Errors
+    /// Its contents are unknown: a file cannot be read, or a newer version has written it.
+    pub fn read(member_dir: &Path, options: &Options, depth: Depth) -> Result<Self, OpenError> {
+        let state_dir = state_dir(member_dir, options);
+        let values = if depth == Depth::Keys { Values::Skip } else { Values::Read };
+        let mut loader = Loader::new(options.index_bytes());
+        Ok(match recover::find(&state_dir, values, RowRun::new, |_, run| loader.add(run))? {
+            Found::Absent => Self::Absent,
+            Found::Sound(opened) => {
+                Self::Sound(SoundState::of(state_dir, options, *opened, loader))
+            }
+            Found::Damaged(error, checkpoint) => Self::Damaged(error, checkpoint),
+        })
+    }
+
+    /// Its last checkpoint, if that is known.
+    #[must_use]
+    pub fn checkpoint(&self) -> Option<Checkpoint> {
+        match self {
+            Self::Absent => None,
+            Self::Sound(state) => Some(state.summary.checkpoint),
+            Self::Damaged(_, checkpoint) => *checkpoint,
+        }
+    }
+}
+
+fn state_dir(member_dir: &Path, options: &Options) -> StateDir {
+    let path = member_dir.join("state");
+    StateDir { path, cache_bytes: options.sled_cache_bytes, claimed: Arc::default() }
+}
+
+/// Summary of a state that passed the check.
+#[derive(Clone, PartialEq, Debug)]
+pub struct StateSummary {
+    /// Directory of the current generation.
+    pub path: PathBuf,
+    /// Its position in the log.
+    pub checkpoint: Checkpoint,
+    /// Store revision.
+    pub revision: i64,
+    /// Revision of the last compaction; -1 = never.
+    pub compacted: i64,
+    /// Number of rows in the history.
+    pub rows: u64,
+    /// Number of leases.
+    pub leases: usize,
+    /// The members, by ascending ID.
+    pub members: Vec<Member>,
+    /// The Raft membership and the log ID of its entry.
+    pub membership: Option<(LogId, Bytes)>,
+}
+
+/// A state that was read. Dropping it closes its files.
+pub struct SoundState {
+    /// What it has.
+    pub summary: Box<StateSummary>,
+    /// `None` once a store has it.
+    opened: Option<Box<(StateDir, Options, RecoveredState<Loader>)>>,
+}
+
+impl SoundState {
+    /// Creates an empty state in the place of [`FoundState::Absent`].
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn create(member_dir: &Path, options: &Options) -> Result<Self, OpenError> {
+        let state_dir = state_dir(member_dir, options);
+        let opened = recover::create_empty(&state_dir)?;
+        Ok(Self::of(state_dir, options, opened, Loader::new(options.index_bytes())))
+    }
+
+    fn of(
+        state_dir: StateDir,
+        options: &Options,
+        opened: OpenedGeneration,
+        loader: Loader,
+    ) -> Self {
+        let (dir, backend, tables) = opened;
+        let mut members = tables.members.clone();
+        members.sort_unstable_by_key(|member| member.id);
+        let summary = Box::new(StateSummary {
+            path: dir.clone(),
+            checkpoint: Checkpoint { applied: tables.applied, installed: tables.installed },
+            revision: tables.revision(loader.newest_revision()),
+            compacted: tables.compacted().unwrap_or(-1),
+            rows: tables.tally.rows,
+            leases: tables.leases.len(),
+            members,
+            membership: tables.membership.clone(),
+        });
+        let recovered = RecoveredState { dir, backend, tables, loader };
+        Self { summary, opened: Some(Box::new((state_dir, options.clone(), recovered))) }
+    }
+
+    /// Starts the store of a member. It removes other generations, and converts an older format.
+    ///
+    /// # Errors
+    /// A file cannot be written, or a thread cannot be started.
+    pub fn start(self, durable: DurableIndex) -> Result<(Store, Reader), OpenError> {
+        self.start_for(Use::Member, durable)
+    }
+
+    pub(crate) fn start_for(
+        mut self,
+        user: Use,
+        durable: DurableIndex,
+    ) -> Result<(Store, Reader), OpenError> {
+        let (state_dir, options, mut recovered) = *self.opened.take().expect("it starts once");
+        // A process may have ended after it renamed `CURRENT` but before it synced the directory. A power
+        // cut could then bring back the old `CURRENT`, after the log was purged because of the new one.
+        sync_dir(&state_dir.path)?;
+        sync_dir(state_dir.path.parent().unwrap_or(Path::new(".")))?;
+        remove_superseded(&state_dir, &recovered.dir);
+        if user == Use::Member {
+            recovered = recovered.convert(&state_dir)?;
+        }
+        let volume_part = volume_bytes(&state_dir.path) / VOLUME_PART;
+        let persist = PersistConfig {
+            checkpoint_bytes: options.checkpoint_bytes.min(volume_part),
+            checkpoint_interval: options.checkpoint_interval,
+            written_bytes: options.written_bytes,
+            state_dir: Some(state_dir.clone()),
+            synchronous: options.synchronous,
+        };
+        let loaded = recovered.loader.finish(recovered.tables);
+        let progress =
+            PersistProgress::new(loaded.applied(), loaded.revision(), loaded.finished_compaction());
+        let start = loaded.persister_start(recovered.dir, progress);
+        let persister =
+            Persister::start(recovered.backend, persist.clone(), durable.clone(), start)
+                .map_err(|error| OpenError::io("start threads for", &state_dir.path, error))?;
+        let storage = StorageConfig { state_dir, persist, durable };
+        Ok(store::assemble(loaded, persister.into(), storage, &options)?)
+    }
+}
+
+impl Drop for SoundState {
+    fn drop(&mut self) {
+        if let Some(opened) = self.opened.take() {
+            opened.2.backend.close();
+        }
+    }
 }
 
 /// Who opens a state.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Use {
     Member,
-    /// A tool reports damage before it begins, and converts nothing.
+    /// A tool converts nothing.
     Tool,
-}
-
-pub(crate) fn open_for(
-    user: Use,
-    path: PathBuf,
-    options: &Options,
-    durable: DurableIndex,
-) -> Result<(Store, Reader), OpenError> {
-    let state_dir =
-        StateDir { path, cache_bytes: options.sled_cache_bytes, claimed: Arc::default() };
-    let persist = PersistConfig {
-        checkpoint_bytes: options.checkpoint_bytes.min(volume_bytes(&state_dir.path) / VOLUME_PART),
-        checkpoint_interval: options.checkpoint_interval,
-        written_bytes: options.written_bytes,
-        state_dir: Some(state_dir.clone()),
-        synchronous: options.synchronous,
-    };
-    let new_loader = || Loader::new(options.index_bytes());
-    let values = if user == Use::Member { Values::Skip } else { Values::Read };
-    let mut recovered =
-        recover(&state_dir, options.log_purged, values, new_loader, RowRun::new, Loader::add)?;
-    if user == Use::Member {
-        recovered = recovered.convert(&state_dir)?;
-    }
-    let loaded = recovered.loader.finish(recovered.tables);
-    let progress =
-        PersistProgress::new(loaded.applied(), loaded.revision(), loaded.finished_compaction());
-    let start = loaded.persister_start(recovered.dir, progress);
-    let persister = Persister::start(recovered.backend, persist.clone(), durable.clone(), start)
-        .map_err(|error| OpenError::io("start threads for", &state_dir.path, error))?;
-    let storage = StorageConfig { state_dir, persist, durable };
-    Ok(store::assemble(loaded, persister.into(), storage, options)?)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
     use crate::backend::engine::Backend;
     use crate::backend::engine::sled::open_waiting_for_lock;
-    use crate::base::types::LogId;
 
     /// Converts a closed state to format version 1, which has no hash chain.
     fn forget_chain(data_dir: &Path) {

@@ -1,7 +1,8 @@
 //! Puts another member's state in the place of one that is damaged, while the member does not run.
 //!
 //! The new state is received in `member/state.new`. Only when it is whole does the damaged one get the name
-//! `state.bad-N`. So an interrupted repair leaves the damaged state, or none, and the next start begins again.
+//! `state.bad-N`. So an interrupted repair leaves the damaged state, or a whole new one that the next start
+//! puts in place.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,8 +18,6 @@ use crate::etcd::save_marker;
 use crate::transfer::{ReceivedState, StateReceiver, TransferError};
 
 const NEW: &str = "state.new";
-/// A superseded state has this name while it is removed.
-const SUPERSEDED: &str = "state.superseded";
 
 /// The damaged states that were set aside in this `member` directory.
 ///
@@ -31,12 +30,27 @@ pub fn damaged_states(member_dir: &Path) -> Result<Vec<PathBuf>, OpenError> {
     Ok(found.into_iter().map(|name| member_dir.join(name)).collect())
 }
 
-/// Removes what an interrupted repair has left.
+/// Whether an interrupted repair has left a state that is whole, and that the vote and the log fit.
+///
+/// # Errors
+/// The directory cannot be read.
+pub fn is_fetched(member_dir: &Path) -> Result<bool, OpenError> {
+    is_there(&member_dir.join(NEW).join("CURRENT"))
+}
+
+/// Removes what an interrupted repair has left. The caller knows that this is not the only sound state.
 ///
 /// # Errors
 /// It cannot be removed.
 pub fn clear(dir: &DataDir) -> Result<(), OpenError> {
-    [NEW, SUPERSEDED].iter().try_for_each(|name| remove(&dir.member_dir().join(name)))
+    let path = dir.member_dir().join(NEW);
+    // First, so that a part of the state never passes for a whole one.
+    if is_fetched(dir.member_dir())? {
+        let current = path.join("CURRENT");
+        fs::remove_file(&current).map_err(|error| OpenError::io("remove", &current, error))?;
+        sync_dir(&path)?;
+    }
+    remove(&path)
 }
 
 /// Prepares to receive a state for a member whose own is not open. Blocking.
@@ -65,30 +79,37 @@ pub fn install(
     let draft = received.keep();
     save_marker(&draft.state_dir.path, etcd_marker)?;
     make_current(&draft.state_dir, &draft.dir)?;
-    let state = dir.state_dir();
-    let mut aside = None;
-    // A start that finds no state leaves an empty directory, which the second rename replaces.
-    if is_there(&state)? && !names(&state).is_ok_and(|names| names.is_empty()) {
-        rename(dir, &state, aside.insert(unused_path(dir.member_dir())?))?;
-    }
-    rename(dir, &draft.state_dir.path, &state)?;
+    place_fetched(dir)
+}
+
+/// The last step of [`install`], once [`is_fetched`] holds.
+///
+/// # Errors
+/// A directory cannot be renamed.
+pub fn place_fetched(dir: &DataDir) -> Result<Option<PathBuf>, OpenError> {
+    let aside = set_aside(dir)?;
+    rename(dir, &dir.member_dir().join(NEW), &dir.state_dir())?;
     Ok(aside)
+}
+
+/// Gives the member's state the name `state.bad-N`, and returns that. `None` if it has no files.
+///
+/// # Errors
+/// It cannot be renamed.
+pub fn set_aside(dir: &DataDir) -> Result<Option<PathBuf>, OpenError> {
+    let state = dir.state_dir();
+    if !is_there(&state)? || fs::read_dir(&state).is_ok_and(|mut all| all.next().is_none()) {
+        return Ok(None);
+    }
+    let aside = unused_path(dir.member_dir())?;
+    rename(dir, &state, &aside)?;
+    Ok(Some(aside))
 }
 
 /// The disk space that the member's state takes. Blocking. Unit: bytes.
 #[must_use]
 pub fn state_bytes(dir: &DataDir) -> u64 {
     used_bytes(&dir.state_dir())
-}
-
-/// Removes the member's state, to make room for one that has all its entries. Blocking.
-///
-/// # Errors
-/// It cannot be removed.
-pub fn remove_superseded(dir: &DataDir) -> Result<(), OpenError> {
-    clear(dir)?;
-    rename(dir, &dir.state_dir(), &dir.member_dir().join(SUPERSEDED))?;
-    clear(dir)
 }
 
 fn rename(dir: &DataDir, from: &Path, to: &Path) -> Result<(), OpenError> {

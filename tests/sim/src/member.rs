@@ -47,13 +47,12 @@ pub struct Member {
 }
 
 /// Storage options for a state in this directory.
-pub fn options(dir: &Path, log_purged: LogId) -> Options {
+pub fn options(dir: &Path) -> Options {
     Options {
         checkpoint_bytes: CHECKPOINT_BYTES,
         checkpoint_interval: CHECKPOINT_INTERVAL,
         compaction_sleep: Duration::ZERO,
         sled_cache_bytes: 1 << 20,
-        log_purged,
         ..Options::new(dir)
     }
 }
@@ -78,7 +77,7 @@ impl Member {
                 0
             }
         };
-        let options = options(dir, opened.purged);
+        let options = options(dir);
         let (store, reader) = kelson_storage::open(&options, opened.log.durable())
             .map_err(|error| error.to_string())?;
         let state = store.applied();
@@ -176,7 +175,7 @@ impl Scratch {
         std::fs::create_dir(home.path().join("member")).map_err(|error| error.to_string())?;
         // The store treats every entry as durable in the log.
         let (durable, _log) = DurableIndex::manual(u64::MAX);
-        let options = options(home.path(), LogId::default());
+        let options = options(home.path());
         let (store, reader) =
             kelson_storage::open(&options, durable).map_err(|error| error.to_string())?;
         Ok(Self { home, store, reader })

@@ -11,6 +11,7 @@ mod restore;
 mod rollback;
 mod round_trip;
 mod rules;
+mod starts;
 mod strangers;
 mod takeover;
 

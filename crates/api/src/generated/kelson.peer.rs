@@ -369,6 +369,9 @@ pub struct DescribeReply {
     /// The index of the last entry that its state has on disk.
     #[prost(uint64, tag = "22")]
     pub durable_index: u64,
+    /// It has nothing from any leader.
+    #[prost(bool, tag = "30")]
+    pub is_empty: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KnownIdentity {

@@ -51,8 +51,7 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
         refuse_root_for_others(Path::new(dir), "member/identity").map_err(Failure::error)?;
         let checked = report_io(|| kelson_raft::check(Path::new(dir))).map_err(Failure::error)?;
         let title = format!("The files in {dir} have a problem");
-        let fix = "If the member does not start, its log has the commands that replace it. Without \
-                   other members, run `kelson backup restore`.";
+        let fix = "Delete nothing, and follow the advice above. A start of the member decides in the same way.";
         report.findings.extend(
             checked.problems.into_iter().map(|problem| urgent("files", &title, problem, fix)),
         );

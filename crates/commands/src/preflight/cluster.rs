@@ -162,6 +162,10 @@ pub(super) async fn check(
         );
     }
     releases(&own, &views, answers)?;
+    // Later releases do not start with such keys.
+    if own.versions.etcdserver.starts_with("3.5.") {
+        super::local::v2_keys(config, answers);
+    }
     let oldest = views.iter().filter(|(_, view)| view.versions.etcdserver.starts_with("3.5."));
     let oldest = oldest.map(|(member, _)| member.id).collect();
     Ok(Cluster { members: own.members, reached, release, oldest })
@@ -246,7 +250,7 @@ pub(super) async fn health(
     }
     // With users, the v2 API does not say whether it has keys.
     if v2_keys.has_status("401") || v2_keys.is_ok() && v2_keys.body.contains("\"nodes\"") {
-        let fix = "Move their clients to the v3 API, and restart etcd without --enable-v2.";
+        let fix = "Move their clients to the v3 API, delete the keys, and restart etcd without --enable-v2.";
         answers.no(
             "keys",
             "this etcd serves keys through the v2 API, which Kelson does not have",

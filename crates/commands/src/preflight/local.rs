@@ -10,7 +10,7 @@ use kelson_config::{Config, TlsSettings};
 use kelson_net::dial::Dialer;
 use kelson_net::tls::{ServerTls, TlsError};
 use kelson_storage::check_movable;
-use kelson_storage::etcd::{OutsideLog, is_etcd_dir};
+use kelson_storage::etcd::{OutsideLog, Takeover, V2_KEYS_ADVICE, is_etcd_dir, v2_keys_in};
 use rustix::fs::{Access, FlockOperation, access, flock};
 use rustix::io::Errno;
 
@@ -56,7 +56,34 @@ pub(super) fn files(config: &Config, answers: &mut Answers) -> Result<PathBuf, S
     } else {
         answers.yes("files", format!("an etcd runs on {shown}"));
     }
+    answers.note(
+        "backups",
+        "after the swap, a copy of member/snap/db cannot be restored: change each job that copies this file to \
+         `etcdctl snapshot save`",
+    );
     Ok(location)
+}
+
+/// Looks for keys of the v2 API in the files, which have them also if etcd does not serve them.
+pub(super) fn v2_keys(config: &Config, answers: &mut Answers) {
+    let dir = Path::new(&config.data_dir);
+    let flag = Some(Path::new(&config.wal_dir)).filter(|_| !config.wal_dir.is_empty());
+    let read = || {
+        let outside = flag.and_then(|flag| OutsideLog::at(dir, flag));
+        let log_dir = Takeover::at(dir).and_then(|takeover| takeover.log_dir(outside.as_ref()));
+        let log_dir = log_dir.map_err(|error| error.to_string())?;
+        v2_keys_in(&dir.join("member/snap"), &log_dir).map_err(|error| error.to_string())
+    };
+    // etcd may replace a file meanwhile.
+    match read().or_else(|_| read()).or_else(|_| read()).as_deref() {
+        Ok([]) => {}
+        Ok(keys @ [first, ..]) => {
+            let text =
+                format!("etcd's files have keys of the v2 API ({}, such as {first:?})", keys.len());
+            answers.no("keys", text, format!("Kelson does not start on them: {V2_KEYS_ADVICE}."));
+        }
+        Err(error) => answers.note("keys", format!("cannot look for keys of the v2 API: {error}")),
+    }
 }
 
 /// A takeover needs etcd's log in exactly one place. The error is the problem and its fix.

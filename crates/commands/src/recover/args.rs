@@ -64,6 +64,7 @@ pub(super) fn recover() -> Command {
         ))
         .arg(text("bump-revision", "N", "with --survivor: raise the revision by N instead of past all that clients may have seen; 0 keeps it and the history")
 .value_parser(clap::value_parser!(u64).range(..1 << 60)).default_value(None).conflicts_with("rejoin"))
+        .arg(switch("skip-damaged", "with --survivor: go on with what can be read of damaged files, and list what is lost").requires("survivor"))
         .arg(switch("dry-run", "say what would be done, and change nothing"))
         .arg(switch("yes", "do not ask"))
         .arg(text("peer-trusted-ca-file", "FILE", "CAs of the other members"))

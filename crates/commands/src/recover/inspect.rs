@@ -10,6 +10,7 @@ use kelson_api::etcdserverpb::Member;
 use kelson_config::{Config, TlsSettings};
 use kelson_net::dial::Dialer;
 use kelson_raft::{PeerAnswer, PeerIo, Survey, ask_member, survey};
+use kelson_report::text::quoted;
 use kelson_storage::OpenError;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -221,7 +222,10 @@ impl Inspection {
     }
 
     fn advice(&self, newest: &Found) -> String {
-        let dir = &newest.dir;
+        let dir = quoted(&newest.dir);
+        if newest.survey.unfit_to_survive.is_some() {
+            return "It cannot go on as it is: follow the advice about its damage.\n".to_owned();
+        }
         if newest.survey.is_alone() {
             return "It is the only member of its cluster: start it with its usual flags.\n"
                 .to_owned();

@@ -7,6 +7,7 @@ mod args;
 mod inspect;
 mod readdress;
 mod rejoin;
+mod skip_damaged;
 mod survivor;
 
 use std::path::Path;
@@ -76,6 +77,9 @@ fn recover(flags: Flags<'_>) -> Result<(), Failure> {
             return Err(Failure::error("--rejoin takes one --data-dir, that of this machine"));
         };
         return rejoin::rejoin(flags, dir, &runtime);
+    }
+    if flags.is_on("skip-damaged") && skip_damaged::recover(flags, &dirs, &runtime)? {
+        return Ok(());
     }
     let inspection = Inspection::at(flags, &dirs, &runtime)?;
     if flags.is_on("survivor") {

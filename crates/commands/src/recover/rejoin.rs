@@ -12,7 +12,7 @@ use kelson_api::etcdserverpb::{
 };
 use kelson_client::{CallError, Client};
 use kelson_raft::{Survey, replace_member};
-use kelson_storage::{DataDir, Identity, OpenError, check_movable};
+use kelson_storage::{Identity, OpenError, check_movable};
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
@@ -34,19 +34,12 @@ pub(super) fn rejoin(flags: Flags<'_>, dir: &str, runtime: &Runtime) -> Result<(
         found => found.map_err(|error| unreadable(dir, &error))?,
     };
     check_movable(Path::new(dir)).map_err(Failure::error)?;
-    let is_fenced = match survey.identity {
-        Some(own) => DataDir::open_existing(Path::new(dir))
-            .and_then(|dir| dir.fence(own.member_id))
-            .map_err(Failure::error)?
-            .is_some(),
-        None => false,
-    };
-    let aside = unused_dir(Path::new(dir))?;
+    let aside = unused_dir(Path::new(dir), "before-rejoin")?;
     let identity = runtime.block_on(async {
         let settings = Settings::read(flags.0).await?;
         let endpoints = flags.text("rejoin").split(',').map(str::to_owned).collect();
         let client = settings.client_of(endpoints, Some(Instant::now() + ANSWER_WITHIN)).await?;
-        add(flags, dir, &survey, is_fenced, client).await.map_err(with_hint)
+        add(flags, dir, &survey, client).await.map_err(with_hint)
     })?;
     let Some(identity) = identity else { return Ok(()) };
     replace_member(Path::new(dir), &aside, identity).map_err(Failure::error)?;
@@ -81,7 +74,6 @@ async fn add(
     flags: Flags<'_>,
     dir: &str,
     survey: &Survey,
-    is_fenced: bool,
     client: Client,
 ) -> Result<Option<Identity>, Failure> {
     let soon = || client.until(Some(Instant::now() + ANSWER_WITHIN));
@@ -102,7 +94,8 @@ async fn add(
         let has_served = |row: &Member| !row.client_ur_ls.is_empty();
         // A directory that has served where its member never has is from before a restore.
         let is_former = survey.own().is_some_and(has_served);
-        lost = row.filter(|row| is_fenced || if has_served(row) { is_empty } else { is_former });
+        lost =
+            row.filter(|row| survey.is_lost || if has_served(row) { is_empty } else { is_former });
         if let Some(row) = row.filter(|_| lost.is_none()) {
             let given = peer_urls(flags, dir, Some(row))?;
             if BTreeSet::from_iter(&given) != BTreeSet::from_iter(&row.peer_ur_ls) {
@@ -197,9 +190,9 @@ fn peer_urls(flags: Flags<'_>, dir: &str, own: Option<&Member>) -> Result<Vec<St
 }
 
 /// A name in the data directory that is not used yet.
-fn unused_dir(data_dir: &Path) -> Result<PathBuf, Failure> {
+pub(super) fn unused_dir(data_dir: &Path, name: &str) -> Result<PathBuf, Failure> {
     for number in 1_u32.. {
-        let path = data_dir.join(format!("before-rejoin-{number}"));
+        let path = data_dir.join(format!("{name}-{number}"));
         match path.try_exists() {
             Ok(false) => return Ok(path),
             Ok(true) => {}

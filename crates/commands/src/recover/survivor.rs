@@ -15,36 +15,19 @@ use crate::tools::progress::report_io;
 pub(super) fn survivor(flags: Flags<'_>, inspection: &Inspection) -> Result<(), Failure> {
     let found = choose(inspection)?;
     let dir = &found.dir;
-    let bump = flags.0.get_one::<u64>("bump-revision").copied();
+    if let Some(refusal) = &found.survey.unfit_to_survive {
+        return Err(Failure::error(refusal));
+    }
     let data_dir = || DataDir::open_existing(Path::new(dir)).map_err(Failure::error);
-    let go_on_alone = || {
-        data_dir()?.set_recovering(true).map_err(Failure::error)?;
-        let own = found.survey.own().cloned().unwrap_or_default();
-        let made = report_io(|| make_survivor(Path::new(dir), &own.name, &own.peer_ur_ls));
-        made.map_err(Failure::error)?;
-        if bump != Some(0) {
-            let bumped =
-                report_io(|| bump_revision(Path::new(dir), bump.and_then(NonZeroU64::new)));
-            let revision =
-                bumped.map_err(|error| Failure::error(format!("{error}: run this again")))?;
-            eprintln!(
-                "Its revision is now {revision}. Earlier ones are compacted, so watchers list again."
-            );
-        }
-        data_dir()?.set_recovering(false).map_err(Failure::error)?;
-        let event = format!("{} is recovered as the only member of its cluster", own.name);
-        kelson_report::events::leave(Path::new(dir), &event);
-        Ok::<_, Failure>(())
-    };
     if found.survey.is_alone() {
         if !flags.is_on("dry-run") && data_dir()?.is_recovering().map_err(Failure::error)? {
-            go_on_alone()?;
+            go_on_alone(flags, found)?;
             eprintln!("The interrupted recovery is done. {}", next_steps(found));
             return Ok(());
         }
         // These files may be a copy from before others joined, which must stay out.
         if flags.is_on("yes") && !flags.is_on("dry-run") {
-            go_on_alone()?;
+            go_on_alone(flags, found)?;
             eprintln!(
                 "Members that these files do not know can no longer join with their old data."
             );
@@ -76,12 +59,35 @@ pub(super) fn survivor(flags: Flags<'_>, inspection: &Inspection) -> Result<(), 
     if !flags.is_on("yes") {
         confirm()?;
     }
-    go_on_alone()?;
+    go_on_alone(flags, found)?;
     eprintln!("Done. {}", next_steps(found));
     Ok(())
 }
 
-fn next_steps(found: &Found) -> String {
+pub(super) fn go_on_alone(flags: Flags<'_>, found: &Found) -> Result<(), Failure> {
+    let dir = Path::new(&found.dir);
+    let bump = flags.0.get_one::<u64>("bump-revision").copied();
+    let set_recovering = |is_on| {
+        DataDir::open_existing(dir).and_then(|it| it.set_recovering(is_on)).map_err(Failure::error)
+    };
+    set_recovering(true)?;
+    let own = found.survey.own().cloned().unwrap_or_default();
+    report_io(|| make_survivor(dir, &own.name, &own.peer_ur_ls)).map_err(Failure::error)?;
+    if bump != Some(0) {
+        let bumped = report_io(|| bump_revision(dir, bump.and_then(NonZeroU64::new)));
+        let revision =
+            bumped.map_err(|error| Failure::error(format!("{error}: run this again")))?;
+        eprintln!(
+            "Its revision is now {revision}. Earlier ones are compacted, so watchers list again."
+        );
+    }
+    set_recovering(false)?;
+    let event = format!("{} is recovered as the only member of its cluster", own.name);
+    kelson_report::events::leave(dir, &event);
+    Ok(())
+}
+
+pub(super) fn next_steps(found: &Found) -> String {
     let urls = found.survey.own().map(|own| own.client_ur_ls.clone()).unwrap_or_default();
     let url = urls.first().map_or("CLIENT-URL", String::as_str);
     format!(
@@ -96,7 +102,10 @@ fn next_steps(found: &Found) -> String {
 /// It is not the right time for that, or nobody has said which one.
 fn choose(inspection: &Inspection) -> Result<&Found, Failure> {
     let Some(newest) = inspection.newest() else {
-        return Err(Failure::error("no log can be read: restore a backup"));
+        let refusal =
+            inspection.found.iter().find_map(|found| found.survey.unfit_to_survive.as_ref());
+        let refusal = refusal.map_or("restore a backup", String::as_str);
+        return Err(Failure::error(format!("no log can be read: {refusal}")));
     };
     for (member, answer) in &inspection.others {
         let has_removed = |found: &&Found| match answer {
@@ -132,7 +141,7 @@ fn choose(inspection: &Inspection) -> Result<&Found, Failure> {
 }
 
 /// Asks on the terminal.
-fn confirm() -> Result<(), Failure> {
+pub(super) fn confirm() -> Result<(), Failure> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
         return Err(Failure::error("nothing was changed: there is no terminal to ask; add --yes"));

@@ -264,9 +264,10 @@ fn export() -> Command {
         .arg(Arg::new("to").long("to").required_unless_present("in-place").help("the directory to make"))
         .arg(
             switch("in-place")
-                .conflicts_with_all(["to", "each-member", "name", "initial-cluster", "initial-cluster-token", "initial-advertise-peer-urls"])
+                .conflicts_with_all(["to", "each-member", "skip-damaged", "name", "initial-cluster", "initial-cluster-token", "initial-advertise-peer-urls"])
                 .help("give this member of a running cluster to etcd, with its ids, vote and log"),
         )
+        .arg(switch("skip-damaged").help("export what can be read of damaged files, and list what is lost"))
         .arg(Arg::new("wal-dir").long("wal-dir").conflicts_with("to").help("etcd's --wal-dir, with --in-place"))
         .arg(
             Arg::new("etcd-version").long("etcd-version")

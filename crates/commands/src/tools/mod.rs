@@ -9,6 +9,7 @@
 pub(crate) mod args;
 pub(crate) mod completion;
 mod import;
+pub(crate) mod losses;
 mod offline;
 mod order;
 pub(crate) mod print;

@@ -145,8 +145,7 @@ pub(crate) fn open_complete(
     let stopped = open(dir)?;
     let Some((applied, last)) = behind(&stopped)? else { return Ok((None, stopped)) };
     drop(stopped);
-    let copy =
-        Scratch::within(work_dir).or_else(|_| Scratch::within(dir)).map_err(ToolError::new)?;
+    let copy = scratch(dir, work_dir)?;
     eprintln!(
         "applying log entries {} to {last} to a copy in {}",
         applied + 1,
@@ -154,6 +153,22 @@ pub(crate) fn open_complete(
     );
     kelson_raft::replay_into(dir, copy.path()).map_err(ToolError::new)?;
     open(copy.path()).map(|stopped| (Some(copy), stopped))
+}
+
+/// The same with what can be read of a damaged member. Lists what that lacks.
+pub(super) fn open_salvaged(
+    dir: &Path,
+    work_dir: &Path,
+) -> Result<(Option<Scratch>, StoppedMember), ToolError> {
+    let copy = scratch(dir, work_dir)?;
+    match super::losses::salvage(dir, copy.path()).map_err(ToolError::new)? {
+        Some(_) => open(copy.path()).map(|stopped| (Some(copy), stopped)),
+        None => open_complete(dir, work_dir),
+    }
+}
+
+fn scratch(dir: &Path, work_dir: &Path) -> Result<Scratch, ToolError> {
+    Scratch::within(work_dir).or_else(|_| Scratch::within(dir)).map_err(ToolError::new)
 }
 
 pub(super) fn open(dir: &Path) -> Result<StoppedMember, ToolError> {

@@ -193,7 +193,10 @@ pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
     }
     let target = std::path::absolute(&to).map_err(ToolError::new)?;
     let beside = target.ancestors().skip(1).find(|parent| parent.exists()).unwrap_or(&dir);
-    let (copy, stopped) = offline::open_complete(&dir, beside)?;
+    let (copy, stopped) = match matches.get_one("skip-damaged") == Some(&true) {
+        true => offline::open_salvaged(&dir, beside)?,
+        false => offline::open_complete(&dir, beside)?,
+    };
     if copy.is_some() && stopped.reader.voters().len() > 1 {
         say(
             "warning: a member that lagged may lack acknowledged writes: export the one that `kelson \
@@ -217,8 +220,8 @@ pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
 }
 
 fn refuse_fenced(dir: &Path) -> Result<(), ToolError> {
-    let stopped = offline::open(dir)?;
-    let data_dir = &stopped.data_dir;
+    // If it cannot be opened, reading its state says why.
+    let Ok(data_dir) = kelson_storage::DataDir::open_existing(dir) else { return Ok(()) };
     let fence = data_dir.identity().map(|own| data_dir.fence(own.member_id)).transpose();
     match fence.map_err(ToolError::new)?.flatten() {
         None => Ok(()),

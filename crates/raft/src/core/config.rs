@@ -2,7 +2,7 @@
 //! first start are ignored once the data directory holds a member.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use kelson_storage::Identity;
 use kelson_storage::etcd::OutsideLog;
 use kelson_storage::log::{Disk, DoneCallback, Log};
 use openraft::{Config, SnapshotPolicy};
+use tokio::sync::watch;
 
 use crate::core::connect::{PeerConnector, plain_connector};
 use crate::core::error::StartError;
@@ -22,6 +23,15 @@ pub type CompletionHook = Arc<dyn Fn(&Log, DoneCallback) -> DoneCallback + Send 
 
 /// Receives a short text whenever a long step of the start has made progress.
 pub type StartReport = Arc<dyn Fn(&str) + Send + Sync>;
+
+/// Why a starting member takes no part in its cluster, perhaps for a long time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standby {
+    /// It fetches another member's state.
+    Repairs,
+    /// It has no data, and waits for the answers of the others.
+    Empty,
+}
 
 /// The simulated parts of the machine on which a member runs.
 #[derive(Clone)]
@@ -62,6 +72,10 @@ pub struct NodeConfig {
     pub snapshot_catchup_entries: u64,
     /// `--force-new-cluster`: this member becomes the only one of its cluster.
     pub force_new_cluster: bool,
+    /// Whether this process has replaced itself. It then forces no new cluster, whatever the flags say.
+    pub is_restart: bool,
+    /// `--auto-heal`: the cluster replaces this member if its data are lost.
+    pub auto_heal: bool,
     /// `--max-learners`: maximum number of learners in the cluster. The leader's setting counts.
     pub max_learners: usize,
     /// Size of a log segment in bytes; a multiple of 4096 from 16 KiB to 1 GiB.
@@ -72,6 +86,8 @@ pub struct NodeConfig {
     pub connect: PeerConnector,
     /// Tells the service manager that a long start makes progress.
     pub start_report: StartReport,
+    /// Tells the server why the start waits, while it does.
+    pub standby: watch::Sender<Option<Standby>>,
     /// Called before the node ends with `Ending::Restart`. It may end the process instead, and the
     /// data then still belong to etcd.
     pub before_restart: Arc<dyn Fn() + Send + Sync>,
@@ -102,14 +118,25 @@ impl NodeConfig {
             max_request_bytes: 1_572_864,
             snapshot_catchup_entries: 5_000,
             force_new_cluster: false,
+            is_restart: false,
+            auto_heal: false,
             max_learners: 1,
             log_segment_bytes: 64 << 20,
             simulated: None,
             etcd_wal_dir: None,
             connect: plain_connector(),
             start_report: Arc::new(|_| {}),
+            standby: watch::Sender::new(None),
             before_restart: Arc::new(|| {}),
         }
+    }
+
+    /// The settings of a tool, which has no flags of the member and needs little memory.
+    pub(crate) fn for_tool(data_dir: &Path) -> NodeConfig {
+        let mut config =
+            NodeConfig { initial_cluster: Vec::new(), ..Self::with_defaults(data_dir) };
+        config.storage.keys_bytes = kelson_storage::offline::KEYS_BYTES;
+        config
     }
 
     /// How long a request waits for consensus. Source: etcd's request timeout.

@@ -34,13 +34,6 @@ pub enum StartError {
     /// The data directory lacks entries that it has acknowledged.
     #[error("{}", outdated_text(*.0))]
     Outdated(u64),
-    /// The directory has an identity but no vote, which is written before the identity: the log is
-    /// lost.
-    #[error(
-        "the log of this member is gone, and with it what it had promised to the other members; \
-         restore a snapshot, or replace this member"
-    )]
-    NoLog,
     /// The cluster has permanently removed this member.
     #[error("member {0:x} has been permanently removed from the cluster")]
     Removed(u64),
@@ -89,28 +82,23 @@ pub enum StartError {
     /// `--force-new-cluster` was given for an empty data directory.
     #[error("consensus settings: --force-new-cluster needs a data directory that holds a member")]
     NothingToForce,
-    /// The state contains entries that are missing in the log.
-    #[error(
-        "the log ends at {log}, but the state has applied {state}: the log was lost or replaced; \
-         restore a snapshot, or replace this member"
-    )]
-    LogLost {
-        /// Last index of the log.
-        log: u64,
-        /// Applied index of the state.
-        state: u64,
+    /// Files of this member are damaged or missing. They are unchanged.
+    #[error("{damage}; {advice}")]
+    Lost {
+        /// Its id, if the directory still tells it.
+        member: Option<u64>,
+        /// What is wrong, and where.
+        damage: String,
+        /// What to do.
+        advice: String,
+        /// Whether no start on these files can help, not even one of etcd.
+        needs_replacing: bool,
+        /// Whether the files or the flags name other members.
+        has_other_members: bool,
     },
-    /// The log begins after the end of the state, so the entries between them are lost.
-    #[error(
-        "the state has applied {state}, but the log begins after {log}: the state was lost or \
-         replaced; restore a snapshot, or replace this member"
-    )]
-    StateLost {
-        /// Last index that was purged from the log.
-        log: u64,
-        /// Applied index of the state.
-        state: u64,
-    },
+    /// The directory needs the operator, for this reason. It is unchanged.
+    #[error("{0}")]
+    Refused(String),
     /// The data directory of an etcd cannot be taken over.
     #[error("take over the data of etcd: {0}")]
     Adopt(#[from] TakeoverError),
@@ -120,14 +108,6 @@ pub enum StartError {
     /// The state or the data directory cannot be opened.
     #[error("open the data directory: {0}")]
     Store(#[from] OpenError),
-    /// The data of this member cannot be used, but its directory still identifies the member.
-    #[error("{source}")]
-    Unusable {
-        /// Its id.
-        member: u64,
-        /// Why.
-        source: Box<StartError>,
-    },
     /// Invalid data in the log or the state.
     #[error("read the log: {0}")]
     Decode(#[from] DecodeError),
@@ -137,9 +117,6 @@ pub enum StartError {
     /// The task that opens the data directory has panicked.
     #[error("open the data directory: {0}")]
     OpenTask(#[from] tokio::task::JoinError),
-    /// The data directory does not say which member it belongs to.
-    #[error("the data directory has no identity")]
-    NoIdentity,
 }
 
 impl StartError {
@@ -157,18 +134,10 @@ impl StartError {
         }
     }
 
-    /// Adds the id of the member that the data directory belongs to.
-    pub(crate) fn for_member(self, member: Option<u64>) -> Self {
-        match member.filter(|_| self.member().is_none()) {
-            Some(member) => Self::Unusable { member, source: Box::new(self) },
-            None => self,
-        }
-    }
-
     /// The member that the error concerns, if known.
     pub fn member(&self) -> Option<u64> {
         match self {
-            Self::Unusable { member, .. } => Some(*member),
+            Self::Lost { member, .. } => *member,
             Self::AlreadyBootstrapped(member) | Self::Outdated(member) => Some(*member),
             _ => None,
         }
@@ -176,28 +145,23 @@ impl StartError {
 
     /// True if the cluster has other members, although the flags may name none.
     pub fn has_other_members(&self) -> bool {
-        matches!(self, Self::Outdated(_) | Self::AlreadyBootstrapped(_))
+        matches!(
+            self,
+            Self::Outdated(_)
+                | Self::AlreadyBootstrapped(_)
+                | Self::Lost { has_other_members: true, .. }
+        )
     }
 
     /// True if acknowledged data of this member is damaged or lost. In a cluster, the member can
     /// then only be replaced.
     pub fn is_data_loss(&self) -> bool {
-        match self {
-            Self::Unusable { source, .. } => source.is_data_loss(),
-            Self::AlreadyBootstrapped(_) | Self::Outdated(_) => true,
-            Self::NoLog | Self::LogLost { .. } | Self::StateLost { .. } | Self::Decode(_) => true,
-            // The log directory contains only Kelson's files, so one with a foreign header has been
-            // damaged.
-            Self::Log(error) => matches!(
-                error,
-                LogError::Corrupt { .. }
-                    | LogError::Missing { .. }
-                    | LogError::NoVote { .. }
-                    | LogError::Foreign { .. }
-            ),
-            Self::Store(error) => matches!(error, OpenError::Damaged { .. }),
-            _ => false,
-        }
+        matches!(
+            self,
+            Self::Outdated(_)
+                | Self::AlreadyBootstrapped(_)
+                | Self::Lost { needs_replacing: true, .. }
+        )
     }
 }
 

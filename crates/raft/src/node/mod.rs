@@ -4,11 +4,13 @@
 mod disk;
 mod ending;
 mod failover;
+mod heal;
 mod membership;
 mod parts;
 mod repair;
 mod scheduling;
 mod start;
+mod steps;
 #[cfg(test)]
 mod tests;
 
@@ -23,7 +25,7 @@ use kelson_api::command::AuthInfo;
 use kelson_api::command::command::Op;
 use kelson_api::peer::donor_server::DonorServer;
 use kelson_api::peer::repair_server::RepairServer;
-use kelson_storage::etcd::RollbackWindow;
+use kelson_storage::etcd::{GivenUp, RollbackWindow};
 use kelson_storage::log::Log;
 use kelson_storage::{DataDir, Identity, Outcome, Reader};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -37,7 +39,6 @@ use tonic::service::Routes;
 pub use self::ending::Ending;
 use self::ending::Waiting;
 pub use self::failover::FailoverState;
-pub use self::repair::is_repairing;
 use crate::core::config::NodeConfig;
 use crate::core::connect::PeerConnector;
 use crate::core::error::StartError;
@@ -50,13 +51,14 @@ use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
 use crate::membership::succession::Succession;
 use crate::membership::transfer::LeadershipTransfer;
+use crate::offline::gather::Lock;
 use crate::peers::link::PeerCounters;
 use crate::peers::{PeerChannel, Peers};
 use crate::requests::forward::Forwarder;
 use crate::requests::proposer::{Proposer, Urgency};
 use crate::requests::read_index::LeadershipCheck;
 use crate::requests::reads::ReadBarriers;
-use crate::rollback::RollbackSettings;
+use crate::rollback::{Rollback, RollbackSettings};
 use crate::snapshot::Transfers;
 use crate::snapshot::donor::DonorService;
 use crate::snapshot::purge::Retention;
@@ -111,7 +113,9 @@ struct Inner {
     /// Only while the data still belong to etcd.
     waiting: Option<Waiting>,
     /// The rollback window that the member had at its start, and the task that keeps it.
-    rollback: Option<(Arc<RollbackWindow>, JoinHandle<()>)>,
+    rollback: Option<(Arc<Rollback>, JoinHandle<()>)>,
+    /// A window that an earlier run has given up.
+    given_up: Option<GivenUp>,
     /// Holds the lock on the data directory. The `consensus_watch` task holds another reference.
     data_dir: Mutex<Option<Arc<DataDir>>>,
 }
@@ -126,28 +130,21 @@ impl Node {
     ///
     /// The member runs until [`Node::shutdown`]. Dropping all handles does not stop it.
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
-        Self::start_boxed(config, DataDir::open, RollbackSettings::default())
+        Self::start_boxed(config, DataDir::lock, RollbackSettings::default())
     }
 
-    /// The same with [`DataDir::open_pinned`], for a process that runs one member.
-    pub fn start_pinned(
-        config: NodeConfig,
-    ) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
-        Self::start_with_rollback(config, RollbackSettings::default())
-    }
-
-    /// The same with settings for a rollback window. The other two keep none.
+    /// The same with a rollback window and [`DataDir::lock_pinned`], for a process that runs one member.
     pub fn start_with_rollback(
         config: NodeConfig,
         rollback: RollbackSettings,
     ) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
-        Self::start_boxed(config, DataDir::open_pinned, rollback)
+        Self::start_boxed(config, DataDir::lock_pinned, rollback)
     }
 
     #[inline(never)]
     fn start_boxed(
         config: NodeConfig,
-        open_dir: start::OpenDir,
+        lock: Lock,
         rollback: RollbackSettings,
     ) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
         // The body of an `async fn` would be compiled in each caller's crate, and openraft with it.
@@ -156,7 +153,7 @@ impl Node {
                 config.simulated.is_none().then(|| kelson_storage::volume_bytes(&config.data_dir));
             let retention = Retention::keeping(config.snapshot_catchup_entries);
             let retention = retention.on_volume(volume.unwrap_or(u64::MAX));
-            Self::start_with(config, retention, open_dir, rollback).await
+            Self::start_with(config, retention, lock, rollback).await
         })
     }
 
@@ -495,7 +492,15 @@ impl Node {
 
     /// The rollback window, if the member had one at its start.
     pub fn rollback_window(&self) -> Option<&Arc<RollbackWindow>> {
-        self.inner.rollback.as_ref().map(|(window, _)| window)
+        self.inner.rollback.as_ref().map(|(rollback, _)| &rollback.window)
+    }
+
+    /// Why this member has given its window up, in this run or an earlier one. `None` once the cluster has
+    /// ended the windows of all members.
+    pub fn rollback_given_up(&self) -> Option<String> {
+        let inner = &self.inner;
+        let given_up = self.rollback_window().map_or(inner.given_up.clone(), |it| it.given_up())?;
+        (inner.reader.rollback_windows_ended_at() <= given_up.opened_at).then_some(given_up.reason)
     }
 
     /// Whether any member may run etcd, see [`Node::may_run_etcd`].
@@ -547,9 +552,10 @@ impl Node {
             tracing::warn!(%error, "consensus did not stop cleanly");
         }
         close(&inner.store, &inner.log).await;
-        if let Some((window, keeping)) = &inner.rollback {
+        if let Some((rollback, keeping)) = &inner.rollback {
             keeping.abort();
-            window.release();
+            rollback.record_commit();
+            rollback.window.release();
         }
         let consensus_watch = inner.consensus_watch.lock().take();
         if let Some(Err(error)) = futures::future::OptionFuture::from(consensus_watch).await {

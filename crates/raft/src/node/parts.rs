@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
+use kelson_storage::etcd::GivenUp;
 use kelson_storage::log::Log;
 use kelson_storage::{DataDir, Identity, Reader};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -107,7 +108,8 @@ pub(super) async fn start(
         member_id: base.identity.member_id,
         storage_uuid: base.data_dir.storage_uuid(),
         waiting,
-        rollback: rollback.map(|it| (Arc::clone(&it.window), tokio::spawn(it.keep().boxed()))),
+        rollback: rollback.map(|it| (Arc::clone(&it), tokio::spawn(it.keep().boxed()))),
+        given_up: GivenUp::read(base.data_dir.member_dir()),
         data_dir: Mutex::new(Some(base.data_dir)),
     })
 }

@@ -1,12 +1,10 @@
-//! Fetches another member's state before consensus starts, because the own one is damaged, or because the disk
-//! has no room for both.
+//! Fetches another member's state before consensus starts, because the own one is damaged.
 //!
 //! The vote and the log hold all promises that a member has made, and the state is only the result of the log.
 //! So the member keeps its id. Until it has a state, it takes no part in the cluster.
 
-use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,52 +12,28 @@ use kelson_api::peer::repair_client::RepairClient;
 use kelson_api::peer::snapshot_part::Part;
 use kelson_api::peer::{FetchRequest, KnownIdentity, SnapshotHeader, SnapshotPart};
 use kelson_storage::{
-    Addresses, DataDir, DiskSpace, LogId, ReceivedState, TRANSFER_VERSION, repair, with_real_paths,
+    DataDir, DiskSpace, LogId, ReceivedState, TRANSFER_VERSION, repair, with_real_paths,
 };
 use tonic::{Code, Status, Streaming};
 
 use crate::admission::contradict;
-use crate::core::config::NodeConfig;
+use crate::core::config::{NodeConfig, Standby};
 use crate::core::connect::channel_to;
 use crate::core::error::StartError;
 use crate::core::types::Vote;
 use crate::core::{codec, wire};
-use crate::membership::join::{self, other_member_urls};
-use crate::offline::open::{OwnLog, run_blocking};
+use crate::membership::join;
+use crate::offline::advice::SALVAGE;
+use crate::offline::gather::Found;
+use crate::offline::open::OwnLog;
 use crate::peers::MESSAGE_MAX;
 use crate::snapshot::CHUNK_TIMEOUT;
-use crate::storage::log_store::{membership_entries, run_durably};
+use crate::storage::log_store::run_durably;
 
-/// Most damaged states that a member keeps. A disk that damages more needs a person.
-const SET_ASIDE_MAX: usize = 3;
 /// Pause between two rounds of questions, which doubles up to the second value.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 /// Time between two lines that say why the repair waits.
 const REMINDER: Duration = Duration::from_secs(10);
-
-static IS_REPAIRING: AtomicBool = AtomicBool::new(false);
-
-/// Whether a member of this process is fetching a state in place of its own.
-#[must_use]
-pub fn is_repairing() -> bool {
-    IS_REPAIRING.load(Ordering::Relaxed)
-}
-
-/// Makes [`is_repairing`] true until it is dropped.
-struct Repairing;
-
-impl Repairing {
-    fn begin() -> Self {
-        IS_REPAIRING.store(true, Ordering::Relaxed);
-        Self
-    }
-}
-
-impl Drop for Repairing {
-    fn drop(&mut self) {
-        IS_REPAIRING.store(false, Ordering::Relaxed);
-    }
-}
 
 /// Why a member has not given its state.
 enum Failure {
@@ -90,46 +64,44 @@ impl From<Status> for Failure {
     }
 }
 
-/// What becomes of the member's own state.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Own {
-    /// It is set aside when the new one is whole.
-    Damaged,
-    /// It is removed when a member begins to send one that has every entry of the log.
-    Superseded,
+/// Replaces the state, and waits for that as long as a member may give one. Returns false if none will.
+pub(super) async fn fetch_state(
+    config: &NodeConfig,
+    found: &mut Found,
+) -> Result<bool, StartError> {
+    tracing::error!(
+        damage = found.damage.join("; "),
+        "the state cannot be used; fetching that of another member"
+    );
+    config.standby.send_replace(Some(Standby::Repairs));
+    let mut own = kelson_storage::blocking(|| {
+        drop(found.state.take());
+        found.open_log()
+    })?;
+    // A snapshot that the member has acknowledged may be ahead of its log.
+    let needed = own.log.purged().max(found.checkpoint.map(|it| it.installed).unwrap_or_default());
+    let urls = Vec::from_iter(found.other_urls.iter().cloned());
+    let is_fetched = ask_until_answered(config, &mut own, &urls, needed).await;
+    kelson_storage::blocking(|| own.log.shutdown());
+    Ok(is_fetched)
 }
 
-/// Replaces a damaged state, and waits for that as long as a member may give one. Returns false if none will.
-pub(super) async fn replace_damaged(
+async fn ask_until_answered(
     config: &NodeConfig,
     own: &mut OwnLog,
-    damage: &StartError,
-) -> Result<bool, StartError> {
-    let urls = other_urls(config, own).await?;
-    if urls.is_empty() {
-        return Ok(false);
-    }
-    let member_dir = own.data_dir.member_dir();
-    if repair::damaged_states(member_dir)?.len() >= SET_ASIDE_MAX {
-        let files =
-            with_real_paths(&member_dir.join("state.bad-*").display().to_string()).to_string();
-        tracing::error!(
-            "the state is not repaired, because it was damaged {SET_ASIDE_MAX} times before: check the disk, \
-             delete {files}, and start again"
-        );
-        return Ok(false);
-    }
-    tracing::error!(%damage, "the state cannot be used; fetching that of another member");
-    let _repairing = Repairing::begin();
+    urls: &[String],
+    needed: LogId,
+) -> bool {
     let mut pause = RETRY.0;
     let mut reminded: Option<Instant> = None;
     loop {
         let mut reasons = Vec::new();
         let mut may_wait = false;
-        let mut advice =
-            "start the other members; if all have lost theirs, restore a backup".to_owned();
-        for url in &urls {
-            let Err(failure) = fetch(config, own, url, Own::Damaged).await else { return Ok(true) };
+        let mut advice = format!(
+            "start the other members; if all have lost theirs, stop this one, and {SALVAGE}"
+        );
+        for url in urls {
+            let Err(failure) = fetch(config, own, url, needed).await else { return true };
             may_wait |= !matches!(failure, Failure::Refused(_));
             if let Failure::NoRoom(reason) = &failure {
                 advice.clone_from(reason);
@@ -139,7 +111,7 @@ pub(super) async fn replace_damaged(
         let reasons = reasons.join("; ");
         if !may_wait {
             tracing::error!(reasons, "no other member can repair the state");
-            return Ok(false);
+            return false;
         }
         if reminded.is_none_or(|at| at.elapsed() >= REMINDER) {
             reminded = Some(Instant::now());
@@ -151,60 +123,20 @@ pub(super) async fn replace_damaged(
     }
 }
 
-/// Asks each other member once for a state that supersedes this one's. If a transfer breaks after the own state
-/// is gone, that counts as damage.
-pub(super) async fn replace_superseded(
+/// Receives and installs the state of the member at `url`.
+async fn fetch(
     config: &NodeConfig,
     own: &mut OwnLog,
-) -> Result<(), StartError> {
-    let _repairing = Repairing::begin();
-    for url in other_urls(config, own).await? {
-        match fetch(config, own, &url, Own::Superseded).await {
-            Ok(()) => break,
-            Err(failure) => {
-                tracing::warn!(
-                    url,
-                    reason = failure.reason(),
-                    "another member's state cannot take the place of this one's"
-                );
-            }
-        }
-    }
-    Ok(())
-}
-
-/// The peer URLs of the other members. The state would know them best.
-async fn other_urls(config: &NodeConfig, own: &OwnLog) -> Result<BTreeSet<String>, StartError> {
-    let own = own.clone();
-    let flagged = other_member_urls(config);
-    run_blocking(config.simulated.is_some(), move || {
-        let noted = Addresses::read_last_known(&own.data_dir);
-        let since = noted.as_ref().map_or(0, |noted| noted.since.index);
-        let known = match membership_entries(&own.log, since + 1)?.pop() {
-            Some((_, membership, _)) => {
-                Some(membership.nodes().map(|(id, peer)| (*id, peer.peer_urls.clone())).collect())
-            }
-            None => noted.map(|noted| noted.peer_urls),
-        };
-        let Some(mut known) = known else { return Ok(flagged.into_iter().collect()) };
-        known.remove(&own.identity.member_id);
-        let moved = Addresses::read(&own.data_dir)?.unwrap_or_default().peer_urls;
-        let moved = moved.into_iter().filter(|(id, _)| known.contains_key(id));
-        Ok(moved.chain(known.clone()).flat_map(|(_, urls)| urls).collect())
-    })
-    .await
-}
-
-/// Receives and installs the state of the member at `url`.
-async fn fetch(config: &NodeConfig, own: &mut OwnLog, url: &str, kind: Own) -> Result<(), Failure> {
-    let needed = if kind == Own::Damaged { own.log.purged() } else { own.log.last_id() };
+    url: &str,
+    needed: LogId,
+) -> Result<(), Failure> {
     let is_simulated = config.simulated.is_some();
     let described = join::describe(&config.connect, url).await.map_err(not_now)?;
     let Some(bytes) = described.state_bytes else {
         return Err(Failure::Refused("it runs etcd, or an earlier version of Kelson".to_owned()));
     };
     let data_dir = Arc::clone(&own.data_dir);
-    blocking(is_simulated, move || check_room(&data_dir, bytes, kind)).await?;
+    blocking(is_simulated, move || check_room(&data_dir, bytes)).await?;
     let (header, mut parts) = begin(config, own, url, needed).await?;
     let theirs = wire::decode_vote(header.leader.as_ref())?;
     let applied = wire::decode_log_id(header.applied.as_ref());
@@ -214,16 +146,7 @@ async fn fetch(config: &NodeConfig, own: &mut OwnLog, url: &str, kind: Own) -> R
     }
     let data_dir = Arc::clone(&own.data_dir);
     let options = config.storage.clone();
-    let prepare = move || {
-        if kind == Own::Superseded {
-            tracing::warn!(
-                bytes = header.size_hint,
-                "removing the state to make room for a newer one"
-            );
-            repair::remove_superseded(&data_dir).map_err(not_now)?;
-        }
-        repair::receive(&data_dir, &options).map_err(not_now)
-    };
+    let prepare = move || repair::receive(&data_dir, &options).map_err(not_now);
     let mut receiver = blocking(is_simulated, prepare).await?;
     while let Some(part) = next(&mut parts).await? {
         let Part::Chunk(chunk) = part else { return Err(not_now("it has sent a second header")) };
@@ -247,17 +170,10 @@ async fn fetch(config: &NodeConfig, own: &mut OwnLog, url: &str, kind: Own) -> R
             "{} has set its damaged state aside as {aside}, and fetched another member's",
             config.name
         ),
-        None if kind == Own::Damaged => {
-            format!("{} has lost its state, and fetched another member's", config.name)
-        }
-        None => format!(
-            "{} has fetched another member's state, which did not fit beside its own",
-            config.name
-        ),
+        None => format!("{} has lost its state, and fetched another member's", config.name),
     };
-    let event = if kind == Own::Damaged { "damage" } else { "snapshot" };
     tracing::warn!(
-        event,
+        event = "damage",
         detail,
         from = url,
         index = applied.index,
@@ -267,20 +183,22 @@ async fn fetch(config: &NodeConfig, own: &mut OwnLog, url: &str, kind: Own) -> R
 }
 
 /// Removes what an earlier attempt has left, and checks that a state of `bytes` fits. Blocks.
-fn check_room(data_dir: &DataDir, bytes: u64, kind: Own) -> Result<(), Failure> {
+fn check_room(data_dir: &DataDir, bytes: u64) -> Result<(), Failure> {
     repair::clear(data_dir).map_err(not_now)?;
-    let own_bytes = repair::state_bytes(data_dir);
-    let freed = if kind == Own::Superseded { own_bytes } else { 0 };
     let Some(disk) = DiskSpace::of(data_dir.member_dir()) else { return Ok(()) };
-    let lacking = (bytes + disk.wanted_bytes / 2).saturating_sub(disk.free_bytes + freed);
+    let lacking = disk.lacks_for_state(bytes);
     if lacking == 0 {
         return Ok(());
     }
-    let state = with_real_paths(&disk.dir.join("state").display().to_string()).to_string();
+    let shown = |path: &Path| with_real_paths(&path.display().to_string()).into_owned();
+    let mut movable =
+        format!("{} ({} MiB)", shown(&disk.dir.join("state")), repair::state_bytes(data_dir) >> 20);
+    for earlier in repair::damaged_states(data_dir.member_dir()).map_err(not_now)? {
+        movable += &format!(" or {}", shown(&earlier));
+    }
     Err(Failure::NoRoom(format!(
-        "it needs {} MiB more on this disk: enlarge that, or move {state} ({} MiB) to another one",
+        "it needs {} MiB more on this disk: enlarge that, or move {movable} to another one",
         lacking.div_ceil(1 << 20),
-        own_bytes >> 20
     )))
 }
 

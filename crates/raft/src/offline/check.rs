@@ -1,16 +1,24 @@
-//! `kelson check`: reads all files of a stopped member with the same rules as a start. It reports
-//! all problems, not only the first one, and repairs nothing.
+//! `kelson check`: gathers the facts about a stopped member as a start does, and says what the plan of that
+//! start would be. It reports all problems, not only the first one, and repairs nothing.
 
+use std::io;
 use std::path::Path;
 
 use kelson_api::nested::decode_batch;
-use kelson_storage::log::{DumpedRecord, LogError, LogOptions, LogSummary, dump, verify};
-use kelson_storage::offline::{StateSummary, examine};
-use kelson_storage::{Addresses, DataDir, Identity, OpenError};
+use kelson_storage::OpenError;
+use kelson_storage::etcd::EtcdFileError;
+use kelson_storage::log::{DumpedRecord, LogSummary, dump};
 
+use super::advice::REBUILD;
+use super::gather::{Found, Reading, gather};
+use super::open::plan_offline;
+use super::takeover::EtcdMember;
 use crate::core::codec;
-use crate::core::error::StartError;
+use crate::core::config::NodeConfig;
+use crate::core::error::{StartError, TakeoverError};
 use crate::core::types::Payload;
+use crate::plan::facts::{Etcd, Member, Own, State};
+use crate::plan::{Loss, Plan, Refusal, Way};
 
 /// The result of a check.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -22,7 +30,7 @@ pub struct CheckReport {
 }
 
 /// The names that Kelson uses in a member's directory.
-const KNOWN_NAMES: [&str; 14] = [
+const KNOWN_NAMES: &[&str] = &[
     "lock",
     "identity",
     "wal",
@@ -36,87 +44,134 @@ const KNOWN_NAMES: [&str; 14] = [
     "began-empty",
     "recovering",
     "rollback-window",
+    "rollback-time",
+    "rollback-given-up",
+    "migrated-release",
     "wal.kelson",
+    "state.new",
+    "peers",
 ];
-
-/// Advice for a member whose files contradict each other.
-const REPLACE: &str = "replace this member (remove it from the cluster, delete its data directory, \
-     add it again as a new member), or restore the cluster from a backup";
-
-/// Advice for a member with a damaged state and a log from the first entry on. A start does not set
-/// aside a state that it cannot read to its end.
-const REBUILD: &str = "start this member: its log has all entries, and a start restores a damaged \
-     state from them; if the start refuses the state, rename the directory `member/state` and start \
-     again";
 
 /// Checks a member. Blocks about as long as a start.
 ///
 /// # Errors
 /// There is nothing to check: the directory is in use or contains no member.
 pub fn check(data_dir: &Path) -> Result<CheckReport, OpenError> {
-    Ok(examine_member(data_dir)?.report)
+    let config = NodeConfig::for_tool(data_dir);
+    Ok(report(&config, &mut gather_member(&config)?))
 }
 
-/// What the files of a member say, as far as they can be read.
-pub(crate) struct Findings {
-    pub(crate) report: CheckReport,
-    pub(crate) identity: Option<Identity>,
-    pub(crate) log: Option<LogSummary>,
-    pub(crate) state: Option<StateSummary>,
-    pub(crate) addresses: Option<Addresses>,
-}
-
-/// As [`check`], with the contents.
-pub(crate) fn examine_member(data_dir: &Path) -> Result<Findings, OpenError> {
-    let mut report = CheckReport::default();
-    let dir = match DataDir::open_existing(data_dir) {
-        Ok(dir) => Some(dir),
-        Err(error @ (OpenError::Damaged { .. } | OpenError::NewerVersion { .. })) => {
-            report.problems.push(error.to_string());
-            None
-        }
-        Err(error) => return Err(error),
-    };
-    let member_dir = data_dir.join("member");
-    if let Some(dir) = &dir {
-        match dir.identity() {
-            Some(identity) => report.facts.push(format!(
-                "identity: member {:x} of cluster {:x}",
-                identity.member_id, identity.cluster_id
-            )),
-            None => report.facts.push("identity: of no cluster yet".to_owned()),
-        }
-    }
-    if let Some((dir, own)) = dir.as_ref().and_then(|dir| Some((dir, dir.identity()?.member_id)))
-        && let Some(fence) = dir.fence(own)?
+/// The facts about a directory that belongs to Kelson, and that no process uses.
+pub(crate) fn gather_member(config: &NodeConfig) -> Result<Found, OpenError> {
+    let mut found = gather(config, Reading::TOOL);
+    let path = config.data_dir.clone();
+    if let Some(StartError::Store(error @ OpenError::Locked { .. })) =
+        found.unknown.pop_if(|error| matches!(error, StartError::Store(OpenError::Locked { .. })))
     {
-        report.problems.push(StartError::fenced(own, fence).to_string());
+        return Err(error);
     }
+    match found.facts.own {
+        _ if found.facts.etcd == Etcd::Newest => Err(not_taken_over(config, &found)),
+        Own::Empty(_) if found.dir.is_none() => Err(OpenError::NoMember { path }),
+        _ => Ok(found),
+    }
+}
+
+/// Says what a start would do with the files of an etcd.
+fn not_taken_over(config: &NodeConfig, found: &Found) -> OpenError {
+    let path = config.data_dir.join("member");
+    match EtcdMember::read(config, found) {
+        // etcd may run, and a tool does not know its `--wal-dir`.
+        Ok(_) | Err(TakeoverError::File(EtcdFileError::InUse { .. }) | TakeoverError::Dir(_)) => {
+            OpenError::ForeignData { path }
+        }
+        Err(refusal) => OpenError::Io {
+            doing: "take over the data of etcd in",
+            path,
+            source: io::Error::other(refusal),
+        },
+    }
+}
+
+pub(crate) fn report(config: &NodeConfig, found: &mut Found) -> CheckReport {
+    let member_dir = config.data_dir.join("member");
+    let mut report = CheckReport { facts: Vec::new(), problems: problems(config, found) };
+    report.facts.extend(found.dir.iter().map(|dir| match dir.identity() {
+        Some(it) => format!("identity: member {:x} of cluster {:x}", it.member_id, it.cluster_id),
+        None => "identity: of no cluster yet".to_owned(),
+    }));
     report_unknown_files(&member_dir, &mut report);
-    let wal_dir = kelson_storage::log_dir(&member_dir);
-    let options = match &dir {
-        Some(dir) => LogOptions::new(&wal_dir, dir.storage_uuid()),
-        // A damaged identity must not hide damage of the log.
-        None => LogOptions::of_existing(&wal_dir),
+    if let Some(log) = &found.log {
+        let LogSummary { purged, last, segments, .. } = log.summary();
+        report.facts.push(match purged.index >= last.index {
+            true => format!("log: no entries behind {}", last.index),
+            false => format!(
+                "log: entries {} to {}, term {}, in {segments} segments",
+                purged.index + 1,
+                last.index,
+                last.term
+            ),
+        });
+        let malformed = malformed_entry(&kelson_storage::log_dir(&member_dir));
+        let advice = || found.advice(config, Way::Replace);
+        report.problems.extend(malformed.map(|malformed| format!("{malformed}; {}", advice())));
+    }
+    if let Some(state) = found.summary() {
+        report.facts.push(format!(
+            "state: applied entry {} of term {}, revision {}, compacted {}, {} rows, {} leases, {} members",
+            state.checkpoint.applied.index,
+            state.checkpoint.applied.term,
+            state.revision,
+            state.compacted,
+            state.rows,
+            state.leases,
+            state.members.len()
+        ));
+    } else if matches!(
+        found.facts.own,
+        Own::Empty(_) | Own::Member(Member { state: State::Absent, .. })
+    ) && found.damage.is_empty()
+    {
+        report.facts.push("state: none yet".to_owned());
+    }
+    match found.facts.etcd {
+        Etcd::Window => report.facts.push("rollback window: etcd's files are current".to_owned()),
+        Etcd::BrokenWindow => {
+            report.facts.push("rollback window: etcd's files are damaged, or behind".to_owned());
+        }
+        _ => {}
+    }
+    report
+}
+
+/// What keeps a usual start from serving at once, each with its advice.
+fn problems(config: &NodeConfig, found: &mut Found) -> Vec<String> {
+    let mut problems = Vec::from_iter(found.unknown.iter().map(|error| match error {
+        StartError::Store(error) => error.to_string(),
+        StartError::Log(error) => error.to_string(),
+        error => error.to_string(),
+    }));
+    let advice = match plan_offline(&found.facts) {
+        Plan::Rebuild => REBUILD.to_owned(),
+        Plan::Fetch | Plan::PlaceFetched => found.advice(config, Way::Fetch),
+        Plan::Refuse(Refusal::Lost(Loss::Files, way)) => found.advice(config, way),
+        Plan::FinishMove => {
+            let dir = config.data_dir.display();
+            return vec![format!(
+                "{dir}: a move of files to or from etcd was interrupted; a start completes it"
+            )];
+        }
+        step => {
+            if let Plan::Refuse(refusal) = step
+                && refusal != Refusal::Unknown
+            {
+                problems.push(found.refusal(config, refusal).to_string());
+            }
+            "see to the other problem first".to_owned()
+        }
     };
-    let log = check_log(&options, &mut report);
-    let has_identity = dir.as_ref().is_some_and(|dir| dir.identity().is_some());
-    // A member writes its first vote before its identity.
-    if has_identity && log.as_ref().is_some_and(|log| log.vote.is_none()) {
-        report.problems.push(format!("{}: {}", wal_dir.display(), StartError::NoLog));
-    }
-    check_entries(&wal_dir, &mut report);
-    let state = check_state(data_dir, log.as_ref(), &mut report);
-    if let (Some(state), Some(log)) = (&state, &log) {
-        compare(state, log, &mut report);
-    }
-    let addresses = dir.as_ref().map_or(Ok(None), Addresses::read);
-    let addresses = addresses.unwrap_or_else(|error| {
-        report.problems.push(error.to_string());
-        None
-    });
-    let identity = dir.and_then(|dir| dir.identity());
-    Ok(Findings { report, identity, log, state, addresses })
+    problems.extend(found.damage.iter().map(|damage| format!("{damage}; {advice}")));
+    problems
 }
 
 /// Reports files that Kelson does not create.
@@ -133,40 +188,8 @@ fn report_unknown_files(member_dir: &Path, report: &mut CheckReport) {
     }
 }
 
-/// Checks the records, checksums and segments of the log, as a start does.
-fn check_log(options: &LogOptions, report: &mut CheckReport) -> Option<LogSummary> {
-    match verify(options) {
-        Ok(log) => {
-            let first = log.purged.index + 1;
-            let last = log.last.index;
-            report.facts.push(match first > last {
-                true => format!("log: no entries behind {last}"),
-                false => format!(
-                    "log: entries {first} to {last}, term {}, in {} segments",
-                    log.last.term, log.segments
-                ),
-            });
-            if let Some(Err(error)) = log.vote.clone().map(codec::decode_vote) {
-                let path = options.dir.display();
-                report.problems.push(format!("{path}: {error}; {REPLACE}"));
-            }
-            Some(log)
-        }
-        // A file with a foreign header may be a log file whose first bytes are damaged.
-        Err(error @ (LogError::Foreign { .. } | LogError::OtherMember { .. })) => {
-            let text = "if nobody put it there";
-            report.problems.push(format!("{error}; {text}, {REPLACE}"));
-            None
-        }
-        Err(error) => {
-            report.problems.push(error.to_string());
-            None
-        }
-    }
-}
-
-/// Decodes the contents of all entries.
-fn check_entries(wal_dir: &Path, report: &mut CheckReport) {
+/// Decodes the contents of all entries, which a start does only when it applies them.
+fn malformed_entry(wal_dir: &Path) -> Option<String> {
     let mut bad = None;
     let read = dump(wal_dir, &mut |dumped| {
         let DumpedRecord::Entry(entry) = dumped else { return };
@@ -188,99 +211,16 @@ fn check_entries(wal_dir: &Path, report: &mut CheckReport) {
             bad = Some(format!("entry {index}: malformed commands: {error}"));
         }
     });
-    if let Some(bad) = bad {
-        report.problems.push(format!("{}: {bad}; {REPLACE}", wal_dir.display()));
-    }
-    if let (Err(error), true) = (read, wal_dir.exists()) {
-        let text = error.to_string();
-        // `check_log` usually reports the same damage.
-        if !report.problems.iter().any(|problem| problem.starts_with(&text)) {
-            report.problems.push(text);
-        }
-    }
-}
-
-/// Checks all pairs of the state. The log tells whether a start can rebuild it.
-fn check_state(
-    data_dir: &Path,
-    log: Option<&LogSummary>,
-    report: &mut CheckReport,
-) -> Option<StateSummary> {
-    let purged = log.map_or(0, |log| log.purged.index);
-    match examine(data_dir) {
-        Ok(Some(state)) => {
-            report.facts.push(format!(
-                "state: applied entry {} of term {}, revision {}, compacted {}, {} rows, {} leases, {} \
-                 members",
-                state.applied.index,
-                state.applied.term,
-                state.revision,
-                state.compacted,
-                state.rows,
-                state.leases,
-                state.members.len()
-            ));
-            return Some(state);
-        }
-        Ok(None) if purged > 0 => report.problems.push(format!(
-            "{}: the state is missing, but the log begins behind {purged}; {REPLACE}",
-            data_dir.join("member").join("state").display()
-        )),
-        Ok(None) => report.facts.push("state: none yet".to_owned()),
-        Err(OpenError::Damaged { path, reason, .. })
-            if purged == 0 && log.is_some_and(|log| log.vote.is_some()) =>
-        {
-            let path = path.display();
-            report.problems.push(format!("{path} cannot be used: {reason}; {REBUILD}"));
-        }
-        Err(error) => report.problems.push(error.to_string()),
-    }
-    None
-}
-
-/// Checks whether the log and the state belong together.
-fn compare(state: &StateSummary, log: &LogSummary, report: &mut CheckReport) {
-    let applied = state.applied;
-    let last = log.last;
-    let purged = log.purged;
-    let path = state.path.display();
-    if applied.index > last.index && !has_just_installed_snapshot(state, log) {
-        report.problems.push(format!(
-            "{path}: the state has applied entry {}, but the log ends with {}: the log was lost or \
-             replaced; {REPLACE}",
-            applied.index, last.index
-        ));
-    } else if applied.index < purged.index {
-        report.problems.push(format!(
-            "{path}: the state has applied entry {}, but the log begins behind {}: the state was lost \
-             or replaced; {REPLACE}",
-            applied.index, purged.index
-        ));
-    }
-    match state.membership.clone().map(|(at, bytes)| (at, codec::decode_membership(bytes))) {
-        Some((at, _)) if at > applied => report.problems.push(format!(
-            "{path}: the members are those of entry {}, but the state ends with {}; {REPLACE}",
-            at.index, applied.index
-        )),
-        Some((_, Err(error))) => report.problems.push(format!("{path}: {error}; {REPLACE}")),
-        _ => {}
-    }
-}
-
-/// Whether the member ended after installing a snapshot and before purging the log. The next start
-/// accepts this by the same rule, and purges the log.
-fn has_just_installed_snapshot(state: &StateSummary, log: &LogSummary) -> bool {
-    let vote = log.vote.clone().and_then(|vote| codec::decode_vote(vote).ok());
-    let has_voted = vote.is_some_and(|vote| vote.leader_id.term >= state.applied.term);
-    has_voted && state.installed == state.applied
+    let bad = bad.map(|bad| format!("{}: {bad}", wal_dir.display()));
+    bad.or(read.err().map(|error| error.to_string()))
 }
 
 #[cfg(test)]
 mod tests {
     use kelson_api::command::{Command, command::Op};
     use kelson_api::etcdserverpb::PutRequest;
-    use kelson_storage::log::{DurableIndex, Log};
-    use kelson_storage::{LogId, Options};
+    use kelson_storage::log::{DurableIndex, Log, LogOptions};
+    use kelson_storage::{DataDir, Identity, LogId, Options};
 
     use super::*;
     use crate::core::types::Vote;
@@ -367,7 +307,7 @@ mod tests {
         log.purge(LogId { term: 1, index: 3 }, Box::new(drop));
         log.shutdown();
         let found = problems(temp.path()).concat();
-        assert!(found.contains("delete its data directory"), "{found}");
+        assert!(found.contains("--skip-damaged"), "{found}");
         std::fs::remove_dir_all(&state).expect("removes");
         let found = problems(temp.path()).concat();
         assert!(found.contains("the state is missing"), "{found}");

@@ -14,13 +14,14 @@ use kelson_storage::etcd::{
 };
 use kelson_storage::log::Log;
 use kelson_storage::offline::StoppedMember;
-use kelson_storage::{Addresses, DataDir, Identity, OpenError, Reader};
+use kelson_storage::{Addresses, Identity, OpenError, Reader};
 
 use crate::core::codec;
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
 use crate::core::etcd_entry::{fits, for_etcd};
 use crate::core::types::Payload;
+use crate::offline::gather::Reading;
 use crate::offline::open::{OpenedFiles, open_files};
 use crate::peers::moved::{counting, unwritten};
 
@@ -101,8 +102,6 @@ fn check_quota(reader: &Reader, quota: QuotaRule, bytes: u64) -> Result<QuotaNee
     quota.check(members_flag, bytes).map_err(|over| ExportError::Refused(over.to_string()))
 }
 
-/// Memory for keys and values while a member is exported. Unit: bytes.
-pub(super) const KEYS_BYTES: i64 = 256 << 20;
 /// Bytes of entries that are read at a time.
 const READ_BYTES: usize = 4 << 20;
 
@@ -149,9 +148,7 @@ pub fn hand_back_within(
         }
         return Ok((finished.map_or(HandBack::IsEtcd, HandBack::Done), None));
     }
-    let mut config = NodeConfig::with_defaults(data_dir);
-    config.storage.keys_bytes = KEYS_BYTES;
-    let files = open_files(&config, DataDir::open_existing(data_dir)?, None)?;
+    let files = open_files(&NodeConfig::for_tool(data_dir), Reading::TOOL)?;
     let prepared = promises(&files, data_dir, version).and_then(|member| {
         let need = check_quota(&files.reader, quota, member.database_bytes())?;
         prepare_hand_back(data_dir, member)?;
@@ -180,7 +177,16 @@ fn release_of(version: &str) -> Option<String> {
 }
 
 fn release_in(member_dir: &Path) -> Result<Option<String>, EtcdFileError> {
-    Ok(release_of(&Database::open(&member_dir.join("snap/db"))?.metadata()?.cluster_version))
+    match Database::open(&member_dir.join("snap/db")) {
+        // The files of a rollback window.
+        Err(EtcdFileError::NotCurrent { .. }) => {
+            Ok(fs::read_to_string(member_dir.join("migrated-release"))
+                .ok()
+                .as_deref()
+                .and_then(release_of))
+        }
+        opened => Ok(release_of(&opened?.metadata()?.cluster_version)),
+    }
 }
 
 fn unreadable(error: impl ToString) -> ExportError {

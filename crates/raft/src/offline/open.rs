@@ -1,19 +1,23 @@
-//! Opens a member's files, or creates them at the first start. Refuses a log and a state that do
-//! not belong together.
+//! Takes the steps of a plan that need only the member's own files, and opens those.
 
 use std::sync::Arc;
 
-use kelson_storage::etcd::close_window;
-use kelson_storage::log::{Log, LogOptions};
-use kelson_storage::{Addresses, DataDir, Identity, LogId, Reader, Store};
+use kelson_storage::etcd::{Takeover, close_window};
+use kelson_storage::log::{FoundLog, Log};
+use kelson_storage::{
+    Addresses, DataDir, Identity, LogId, OpenError, Reader, SoundState, Store, repair,
+    with_real_paths,
+};
 
+use super::gather::{Found, Reading, gather, log_disk, log_options, state_options};
 use crate::core::background::blocking;
 use crate::core::codec;
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
 use crate::core::types::{Membership, Peer, Vote};
 use crate::membership::force_new_cluster::make_sole_member;
-use crate::requests::proposer::BYTES_IN_FLIGHT;
+use crate::plan::facts::{self, Facts, Own};
+use crate::plan::{Loss, Plan, Refusal, Way, plan};
 use crate::storage::log_store::{implied_commit, last_etcd_change, memberships, run_durably};
 use crate::storage::state_machine::replay;
 
@@ -52,106 +56,171 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     blocking(is_simulated, step).await?
 }
 
-/// Opens or creates all files. Blocks. `first_identity` is the identity for a first start.
-pub(crate) fn open_files(
-    config: &NodeConfig,
-    data_dir: DataDir,
-    first_identity: Option<Identity>,
-) -> Result<OpenedFiles, StartError> {
-    let own = open_log(config, data_dir, first_identity)?;
-    let state = open_state(config, &own)?;
-    join_files(config, own, state)
+/// The plan of a tool, which asks no other member.
+pub(crate) fn plan_offline(facts: &Facts) -> Plan {
+    let mut facts = *facts;
+    if let Own::Member(facts::Member { log: facts::Log::Empty(is_lost), .. }) = &mut facts.own {
+        *is_lost = Some(false);
+    }
+    plan(&facts)
 }
 
-/// The first step of [`open_files`].
-pub(crate) fn open_log(
-    config: &NodeConfig,
-    data_dir: DataDir,
-    first_identity: Option<Identity>,
-) -> Result<OwnLog, StartError> {
-    let stored_identity = data_dir.identity();
-    let Some(identity) = stored_identity.or(first_identity) else {
-        return Err(StartError::NoIdentity);
-    };
-    if let Some(fence) = data_dir.fence(identity.member_id)?.filter(|_| !config.force_new_cluster) {
-        return Err(StartError::fenced(identity.member_id, fence));
+/// Opens a member as a start does, where no other member can be asked. Blocks.
+pub(crate) fn open_files(config: &NodeConfig, reading: Reading) -> Result<OpenedFiles, StartError> {
+    loop {
+        let mut found = gather(config, reading);
+        let path = config.data_dir.clone();
+        let refusal = match plan_offline(&found.facts) {
+            Plan::Serve { forces, .. } => {
+                let files = found.open(config, forces)?;
+                drop(found);
+                if forces {
+                    close_window(files.data_dir.member_dir())?;
+                }
+                return Ok(files);
+            }
+            step @ (Plan::FinishMove | Plan::Rebuild | Plan::PlaceFetched) => {
+                found.take_step(config, step)?;
+                continue;
+            }
+            Plan::TakeOver { .. } => {
+                return Err(OpenError::ForeignData { path: path.join("member") }.into());
+            }
+            Plan::Ask
+            | Plan::Wait
+            | Plan::Found
+            | Plan::Join
+            | Plan::Refuse(Refusal::NothingToForce) => {
+                return Err(OpenError::NoMember { path }.into());
+            }
+            Plan::Fetch => Refusal::Lost(Loss::Files, Way::Fetch),
+            Plan::Heal(loss) => Refusal::Lost(loss, Way::Replace),
+            Plan::Refuse(refusal) => refusal,
+        };
+        return Err(found.refusal(config, refusal));
     }
-    if config.force_new_cluster {
-        close_window(data_dir.member_dir())?;
-    }
-    let volume_bytes = match config.simulated {
-        Some(_) => u64::MAX,
-        None => kelson_storage::volume_bytes(&data_dir.wal_dir()),
-    };
-    let log_options = LogOptions {
-        fsync: !config.unsafe_no_fsync,
-        segment_bytes: config.log_segment_bytes,
-        longest_segment_bytes: u64::MAX,
-        volume_bytes,
-        ..LogOptions::new(data_dir.wal_dir(), data_dir.storage_uuid())
-    };
-    let request_limit = BYTES_IN_FLIGHT.min(log_options.payload_bytes_max() / 2);
-    if config.max_request_bytes > request_limit {
-        let asked = config.max_request_bytes;
-        let limit = request_limit;
-        return Err(StartError::RequestsTooLarge { asked, limit });
-    }
-    let opened = match &config.simulated {
-        Some(simulated) => Log::open_on(log_options, simulated.disk.clone())?,
-        None => Log::open(log_options)?,
-    };
-    let vote = match opened.vote {
-        Some(bytes) => codec::decode_vote(bytes)?,
-        // A member writes its first vote before its identity, see below.
-        None if stored_identity.is_some() => return Err(StartError::NoLog),
-        None => save_first_vote(&opened.log, identity.member_id)?,
-    };
-    if stored_identity.is_none() {
-        data_dir.set_began_empty()?;
-        // Save the identity after the first vote. If a directory later has an identity but no vote,
-        // its log was lost, and the member must not vote as if it were new.
-        data_dir.set_identity(identity)?;
-    }
-    let data_dir = Arc::new(data_dir);
-    Ok(OwnLog { data_dir, identity, log: opened.log, vote, committed_hint: opened.committed_hint })
 }
 
-/// The second step.
-pub(crate) fn open_state(config: &NodeConfig, own: &OwnLog) -> Result<(Store, Reader), StartError> {
-    let options = kelson_storage::Options {
-        data_dir: config.data_dir.clone(),
-        log_purged: own.log.purged(),
-        ..config.storage.clone()
-    };
-    Ok(kelson_storage::open_in(&own.data_dir, &options, own.log.durable())?)
+impl Found {
+    /// Takes a step that moves files, and deletes none. Blocks.
+    pub(crate) fn take_step(mut self, config: &NodeConfig, step: Plan) -> Result<(), StartError> {
+        if step == Plan::FinishMove {
+            return Ok(Takeover::find(&config.data_dir).map(drop)?);
+        }
+        drop(self.state.take());
+        let dir = self.dir.as_ref().expect("a member with an identity is locked");
+        let (aside, text) = match step {
+            Plan::Rebuild => (repair::set_aside(dir)?, "rebuilds it from the log"),
+            Plan::PlaceFetched => (repair::place_fetched(dir)?, "fetched another member's"),
+            _ => unreachable!("{step:?} needs more than files"),
+        };
+        let aside = aside.map(|path| with_real_paths(&path.display().to_string()).into_owned());
+        let aside = aside.map_or(String::new(), |aside| format!(" as {aside}"));
+        tracing::error!(
+            damage = self.damage.join("; "),
+            event = "damage",
+            detail = format!("{} has set its damaged state aside{aside}, and {text}", config.name),
+            "the state cannot be used, and was set aside"
+        );
+        Ok(())
+    }
+
+    /// Makes an empty directory that of a member. Blocks.
+    pub(crate) fn create(
+        &mut self,
+        config: &NodeConfig,
+        reading: Reading,
+        identity: Identity,
+    ) -> Result<OpenedFiles, StartError> {
+        let dir = self.lock(config, reading)?;
+        if dir.identity().is_some() {
+            return Err(OpenError::Locked { path: config.data_dir.clone() }.into());
+        }
+        let opened = Log::resume(FoundLog::read(log_options(config, &dir), log_disk(config))?)?;
+        // The vote comes before the identity. If a directory later has an identity but no vote, its log was
+        // lost, and the member must not vote as if it were new.
+        let vote = Vote::new(0, identity.member_id);
+        run_durably(|done| opened.log.save_vote(codec::encode_vote(&vote), done))?;
+        dir.set_began_empty()?;
+        dir.set_identity(identity)?;
+        let own = OwnLog { data_dir: dir, identity, log: opened.log, vote, committed_hint: None };
+        self.open_state(config, own, false)
+    }
+
+    /// The directory, which is created if it was missing. Blocks.
+    pub(crate) fn lock(
+        &mut self,
+        config: &NodeConfig,
+        reading: Reading,
+    ) -> Result<Arc<DataDir>, OpenError> {
+        match &mut self.dir {
+            Some(dir) => Ok(Arc::clone(dir)),
+            none => Ok(Arc::clone(none.insert((reading.lock)(&config.data_dir)?.into()))),
+        }
+    }
+
+    /// Opens a log that the plan has accepted. Blocks.
+    pub(crate) fn open_log(&mut self) -> Result<OwnLog, StartError> {
+        let identity = self.identity().expect("the plan has checked the identity");
+        let data_dir = self.dir.clone().expect("it has the identity");
+        let opened = Log::resume(self.log.take().expect("the plan has checked the log"))?;
+        let vote = codec::decode_vote(opened.vote.expect("the plan has checked the vote"))?;
+        Ok(OwnLog {
+            data_dir,
+            identity,
+            log: opened.log,
+            vote,
+            committed_hint: opened.committed_hint,
+        })
+    }
+
+    /// Opens the files for [`Plan::Serve`]. Blocks.
+    pub(crate) fn open(
+        &mut self,
+        config: &NodeConfig,
+        forces: bool,
+    ) -> Result<OpenedFiles, StartError> {
+        let own = self.open_log()?;
+        repair::clear(&own.data_dir)?;
+        self.open_state(config, own, forces)
+    }
+
+    fn open_state(
+        &mut self,
+        config: &NodeConfig,
+        own: OwnLog,
+        forces: bool,
+    ) -> Result<OpenedFiles, StartError> {
+        let state = match self.state.take() {
+            Some(state) => state,
+            None => SoundState::create(own.data_dir.member_dir(), &state_options(config))?,
+        };
+        let state = state.start(own.log.durable())?;
+        join_files(config, own, state, self.addresses.take(), forces)
+    }
 }
 
-/// The last step: checks that log and state belong together, and applies what is known to be committed.
-pub(crate) fn join_files(
+/// Applies what is known to be committed.
+fn join_files(
     config: &NodeConfig,
     own: OwnLog,
     (mut store, reader): (Store, Reader),
+    addresses: Option<Addresses>,
+    forces: bool,
 ) -> Result<OpenedFiles, StartError> {
     let OwnLog { data_dir, identity, log, mut vote, committed_hint } = own;
     let applied = store.applied().index;
-    let purged = log.purged().index;
-    let last = log.last_id().index.max(purged);
-    if applied > last {
-        // This is valid only after a crash between installing a snapshot and purging the log. Purge
-        // it now. The sender of that snapshot was a leader whose term this member had already
-        // recorded as its vote.
-        let has_voted = vote.leader_id.term >= store.applied().term;
-        if reader.installed() != store.applied() || !has_voted {
-            return Err(StartError::LogLost { log: last, state: applied });
-        }
+    assert!(applied >= log.purged().index, "the plan refuses a state that ends before the log");
+    if applied > log.last_id().index.max(log.purged().index) {
+        assert_eq!(
+            reader.installed(),
+            store.applied(),
+            "the plan refuses a log that has lost its end"
+        );
         run_durably(|done| log.purge(store.applied(), done))?;
     }
-    if applied < purged {
-        return Err(StartError::StateLost { log: purged, state: applied });
-    }
-    let addresses = Addresses::read(&data_dir)?;
     let mut saved = committed_hint.map_or(0, |id| id.index);
-    if config.force_new_cluster {
+    if forces {
         let peer =
             Peer { name: config.name.clone(), peer_urls: config.advertise_peer_urls.clone() };
         let addresses = addresses.as_ref();
@@ -177,11 +246,4 @@ pub(crate) fn join_files(
         last_etcd_change,
         addresses,
     })
-}
-
-/// Writes the first record of a new log, a vote. A log without any vote has therefore lost data.
-fn save_first_vote(log: &Log, member_id: u64) -> Result<Vote, StartError> {
-    let vote = Vote::new(0, member_id);
-    run_durably(|done| log.save_vote(codec::encode_vote(&vote), done))?;
-    Ok(vote)
 }

@@ -13,6 +13,7 @@ use crate::core::config::NodeConfig;
 use crate::core::epoch::epoch_of;
 use crate::core::error::{SeedError, StartError};
 use crate::core::types::{Entry, Payload, Vote, raft_log_id};
+use crate::offline::gather::Reading;
 use crate::offline::open::{OpenedFiles, open_files};
 use crate::storage::log_store::run_durably;
 
@@ -35,10 +36,10 @@ pub fn make_survivor(
         name: name.to_owned(),
         advertise_peer_urls: peer_urls.to_vec(),
         force_new_cluster: true,
-        ..NodeConfig::with_defaults(data_dir)
+        ..NodeConfig::for_tool(data_dir)
     };
     let OpenedFiles { data_dir: _lock, log, store, identity, .. } =
-        open_files(&config, DataDir::open_existing(data_dir)?, None)?;
+        open_files(&config, Reading::TOOL)?;
     log.shutdown();
     store.shutdown();
     Ok(identity)

@@ -5,9 +5,10 @@ use std::path::Path;
 use std::{fs, io};
 
 use kelson_storage::log::{Log, LogOptions};
+use kelson_storage::offline::KEYS_BYTES;
 use kelson_storage::{DataDir, Options};
 
-use super::export::{ExportError, KEYS_BYTES};
+use super::export::ExportError;
 use crate::core::error::StartError;
 use crate::storage::state_machine::replay;
 
@@ -28,8 +29,7 @@ pub fn replay_into(data_dir: &Path, copy: &Path) -> Result<(), ExportError> {
     copy_tree(&source.wal_dir(), &member.join("wal")).map_err(failed)?;
     let opened = Log::open(LogOptions::new(member.join("wal"), source.storage_uuid()))
         .map_err(StartError::from)?;
-    let options =
-        Options { log_purged: opened.purged, keys_bytes: KEYS_BYTES, ..Options::new(copy) };
+    let options = Options { keys_bytes: KEYS_BYTES, ..Options::new(copy) };
     let (mut store, reader) = kelson_storage::open(&options, opened.log.durable())?;
     let replayed = replay(&opened.log, &mut store, &reader, opened.last.index);
     opened.log.shutdown();

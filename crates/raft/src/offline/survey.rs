@@ -12,10 +12,13 @@ use kelson_storage::{Identity, LogId, OpenError};
 use tokio::net::TcpStream;
 
 use crate::core::codec;
+use crate::core::config::NodeConfig;
 use crate::core::connect::PeerConnector;
 use crate::core::types::{Commands, Membership, Payload};
 use crate::membership::join::{ANSWER_TIMEOUT, describe};
-use crate::offline::check::{Findings, examine_member};
+use crate::offline::check::{gather_member, report};
+use crate::offline::open::plan_offline;
+use crate::plan::{Loss, Plan, Refusal, Way};
 use crate::storage::state_machine::members_change;
 
 /// A stopped member, as its files describe it.
@@ -31,6 +34,10 @@ pub struct Survey {
     pub members: Vec<Member>,
     /// What is damaged, with the place and what to do.
     pub problems: Vec<String>,
+    /// Whether no start lets this member vote again.
+    pub is_lost: bool,
+    /// Why it cannot go on alone either.
+    pub unfit_to_survive: Option<String>,
     /// The sets of voters of the newest membership, of which each needs a majority.
     voters: Vec<BTreeSet<u64>>,
     log: LogContents,
@@ -68,10 +75,27 @@ impl Survey {
 /// # Errors
 /// The directory is in use or contains no member. Damage is no error, but is in the result.
 pub fn survey(data_dir: &Path) -> Result<Survey, OpenError> {
-    let Findings { report, identity, log, state, addresses } = examine_member(data_dir)?;
+    let config = NodeConfig::for_tool(data_dir);
+    let mut found = gather_member(&config)?;
+    let problems = report(&config, &mut found).problems;
+    let is_lost = matches!(
+        plan_offline(&found.facts),
+        Plan::Refuse(
+            Refusal::Diverged
+                | Refusal::Lost(Loss::Fenced, _)
+                | Refusal::Lost(_, Way::Replace | Way::Salvage)
+        )
+    );
+    found.facts.flags.force_new_cluster = true;
+    let unfit_to_survive = match plan_offline(&found.facts) {
+        Plan::Refuse(refusal) => Some(found.refusal(&config, refusal).to_string()),
+        _ => None,
+    };
+    let log = found.log.as_ref().map(|log| log.summary());
+    let state = found.summary();
     let mut contents = LogContents::default();
     if log.is_some() {
-        let applied = state.as_ref().map_or(0, |state| state.applied.index);
+        let applied = state.as_ref().map_or(0, |state| state.checkpoint.applied.index);
         // A damaged log is reported by the check above.
         let _damage = dump(&kelson_storage::log_dir(&data_dir.join("member")), &mut |record| {
             contents.add(record, applied);
@@ -79,6 +103,14 @@ pub fn survey(data_dir: &Path) -> Result<Survey, OpenError> {
     }
     let mut members: BTreeMap<u64, Member> = BTreeMap::new();
     let mut voters = Vec::new();
+    if state.is_none() && !found.members.is_empty() {
+        // Only the state knows their names, and who of them votes.
+        let row = |(id, urls): (&u64, &Vec<String>)| {
+            (*id, Member { id: *id, peer_ur_ls: urls.clone(), ..Member::default() })
+        };
+        members = found.members.iter().map(row).collect();
+        voters = vec![members.keys().copied().collect()];
+    }
     if let Some(state) = &state {
         members = state.members.iter().map(|member| (member.id, member.clone())).collect();
         let membership = state.membership.clone().map(|(_, bytes)| codec::decode_membership(bytes));
@@ -93,7 +125,9 @@ pub fn survey(data_dir: &Path) -> Result<Survey, OpenError> {
             newest = Some(LogId { term: contents.term_at(*index), index: *index });
         }
     }
-    for (id, urls) in addresses
+    for (id, urls) in found
+        .addresses
+        .clone()
         .filter(|addresses| addresses.count_after(newest))
         .into_iter()
         .flat_map(|addresses| addresses.peer_urls)
@@ -103,11 +137,13 @@ pub fn survey(data_dir: &Path) -> Result<Survey, OpenError> {
         }
     }
     Ok(Survey {
-        identity,
+        identity: found.identity(),
         last: log.map(|log| log.last),
-        applied: state.map(|state| (state.applied, state.revision)),
+        applied: state.map(|state| (state.checkpoint.applied, state.revision)),
         members: members.into_values().collect(),
-        problems: report.problems,
+        problems,
+        is_lost,
+        unfit_to_survive,
         voters,
         log: contents,
     })

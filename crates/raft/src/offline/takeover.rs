@@ -16,10 +16,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use kelson_storage::etcd::{
     ConfChangeKind, Database, DatabaseMetadata, EtcdEntry, EtcdLog, EtcdPayload, ImportPlan,
-    Imported, OutsideLog, Release, Takeover, finish_received_snapshot, follow_moved_log, import,
-    read_wal,
+    Imported, Release, Takeover, V2_KEYS_ADVICE, current_database, import, read_wal, v2_keys,
 };
-use kelson_storage::{DataDir, Identity, LogId, OpenError, log};
+use kelson_storage::{Identity, LogId, log};
 use parking_lot::Mutex;
 
 use crate::core::abort::abort;
@@ -30,8 +29,12 @@ use crate::core::etcd_entry::MembersAt;
 use crate::core::types::{Entry, Vote, raft_log_id};
 use crate::membership::confirm::View;
 use crate::offline::export::keep_release;
+use crate::offline::gather::{Found, Reading, gather};
+use crate::offline::open::plan_offline;
 use crate::offline::roster::{self, Roster};
 use crate::offline::seed;
+use crate::plan::Plan;
+use crate::plan::facts::Own;
 
 /// Pause between two reports about the progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -40,7 +43,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct PendingTakeover {
     takeover: Takeover,
     /// Keeps etcd from using its files as long as this process runs.
-    _database: Mutex<Database>,
+    _databases: Mutex<Vec<Database>>,
 }
 
 impl PendingTakeover {
@@ -57,46 +60,16 @@ impl PendingTakeover {
     }
 }
 
-/// Reads the data directory of a starting member if it belongs to etcd, and changes nothing. Blocks.
-///
-/// # Errors
-/// See [`TakeoverError`].
-pub(crate) fn find(config: &NodeConfig) -> Result<Option<EtcdFiles>, TakeoverError> {
-    let wal_dir = config.etcd_wal_dir.as_deref();
-    follow_moved_log(&config.data_dir, config.outside_log().as_ref())?;
-    let files = EtcdFiles::open(&config.data_dir, wal_dir)?;
-    if files.is_none()
-        && !config.initial_state_existing
-        && let Some(remains) = Takeover::remains(&config.data_dir, config.outside_log().as_ref())?
-    {
-        return Err(TakeoverError::Refused(format!(
-            "{} has no member, but {} shows that it had one: restore a snapshot there, or join the \
-             cluster with --initial-cluster-state=existing; to found a new cluster with an empty \
-             store, delete {1}",
-            config.data_dir.display(),
-            remains.display()
-        )));
-    }
-    Ok(files)
-}
-
-/// Keeps an etcd with the same `--wal-dir` from starting in the place of a member of Kelson, however
-/// that member was made. Kelson does not need the directory, so a failure is only logged.
-pub(crate) fn keep_etcd_out(config: &NodeConfig, identity: Identity) {
-    if let Some(Err(error)) = config.outside_log().map(|outside| outside.close(identity)) {
-        tracing::warn!(%error, "nothing in --wal-dir keeps an etcd from starting by mistake");
-    }
-}
-
 /// Takes over the files of etcd. Returns the new member if it has to wait for the other members.
 /// Blocks for seconds per million keys.
 ///
 /// # Errors
 /// See [`TakeoverError`].
 pub(crate) fn take_over(
-    mut files: EtcdFiles,
+    mut files: EtcdMember,
     config: &NodeConfig,
-    wants_window: bool,
+    forces: bool,
+    opens_window: bool,
 ) -> Result<Option<PendingTakeover>, TakeoverError> {
     let report = &config.start_report;
     let begun = Instant::now();
@@ -127,8 +100,13 @@ pub(crate) fn take_over(
             "took over the data of etcd"
         ),
     }
+    files.takeover.discard_superseded()?;
+    tracing::warn!(
+        "from now on, a copy of member/snap/db cannot be restored: change each backup job that copies this \
+         file to `etcdctl snapshot save`"
+    );
     let release = files.plan.cluster_version.as_deref().and_then(Release::of);
-    if wants_window && !config.force_new_cluster {
+    if opens_window {
         match release.filter(|release| release.is_peer()) {
             Some(release) => return files.open_window(config, release).map(|()| None),
             None => tracing::warn!(
@@ -136,14 +114,15 @@ pub(crate) fn take_over(
             ),
         }
     }
-    let EtcdFiles { takeover, database, view, .. } = files;
-    if !config.force_new_cluster && !takeover.is_allowed()? && view.members.len() > 1 {
-        return Ok(Some(PendingTakeover { takeover, _database: Mutex::new(database) }));
+    let EtcdMember { takeover, database, front, view, .. } = files;
+    let databases = Vec::from_iter(front.into_iter().chain([database]));
+    if !forces && !takeover.is_allowed()? && view.members.len() > 1 {
+        return Ok(Some(PendingTakeover { takeover, _databases: Mutex::new(databases) }));
     }
     if let Some(outside) = config.outside_log() {
         takeover.close_log(&outside)?;
     }
-    drop(database);
+    drop(databases);
     let kept = takeover.put_in_place()?;
     // An export leaves the events of Kelson among the files of etcd. No member needs them to run.
     drop(std::fs::copy(kept.join("events"), config.data_dir.join("member/events")));
@@ -178,23 +157,36 @@ pub fn prepare_takeover(
     wal_dir: Option<&Path>,
     progress: &mut dyn FnMut(Imported),
 ) -> Result<PreparedTakeover, TakeoverError> {
-    let Some(mut files) = EtcdFiles::open(data_dir, wal_dir)? else {
-        return match DataDir::open_existing(data_dir) {
-            Ok(_) => Ok(PreparedTakeover::InPlace),
-            Err(OpenError::NoMember { path }) => {
-                Err(TakeoverError::Refused(format!("{} holds no data of etcd", path.display())))
-            }
-            Err(error) => Err(error.into()),
-        };
-    };
-    Ok(files.import(progress)?.map_or(PreparedTakeover::DoneBefore, PreparedTakeover::Done))
+    let config =
+        NodeConfig { etcd_wal_dir: wal_dir.map(Path::to_owned), ..NodeConfig::for_tool(data_dir) };
+    let mut found = gather(&config, Reading::TOOL);
+    match plan_offline(&found.facts) {
+        Plan::TakeOver { .. } => {
+            drop(found.state.take());
+            let imported = EtcdMember::read(&config, &found)?.import(progress)?;
+            Ok(imported.map_or(PreparedTakeover::DoneBefore, PreparedTakeover::Done))
+        }
+        Plan::FinishMove => {
+            Takeover::find(data_dir)?;
+            prepare_takeover(data_dir, wal_dir, progress)
+        }
+        _ if matches!(found.facts.own, Own::Empty(_)) && found.dir.is_none() => {
+            Err(TakeoverError::Refused(format!("{} holds no data of etcd", data_dir.display())))
+        }
+        Plan::Refuse(refusal) => {
+            Err(TakeoverError::Refused(found.refusal(&config, refusal).to_string()))
+        }
+        _ => Ok(PreparedTakeover::InPlace),
+    }
 }
 
 /// The files of an etcd that does not run, and the member that they describe. They are locked.
-pub(crate) struct EtcdFiles {
+pub(crate) struct EtcdMember {
     takeover: Takeover,
     wal_dir: PathBuf,
     database: Database,
+    /// `snap/db`, if the data are in another file.
+    front: Option<Database>,
     plan: ImportPlan,
     vote: Vote,
     /// If Kelson has exported these files, the other members may still expect this uuid.
@@ -207,18 +199,37 @@ pub(crate) struct EtcdFiles {
     pub(crate) view: View,
 }
 
-impl EtcdFiles {
-    /// Returns `None` if the directory does not belong to etcd.
-    fn open(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Self>, TakeoverError> {
-        let Some(takeover) = Takeover::find(data_dir)? else { return Ok(None) };
-        let member_dir = data_dir.join("member");
-        let database = open_database(&member_dir)?;
-        database.check_release()?;
-        let outside = wal_dir.and_then(|wal_dir| OutsideLog::at(data_dir, wal_dir));
-        let wal_dir = takeover.log_dir(outside.as_ref())?;
-        let database = finish_received_snapshot(database, &wal_dir)?;
+impl EtcdMember {
+    /// Reads the files for [`Plan::TakeOver`], and changes nothing. Blocks.
+    pub(crate) fn read(config: &NodeConfig, found: &Found) -> Result<Self, TakeoverError> {
+        let takeover = Takeover::at(&config.data_dir)?;
+        let member_dir = config.data_dir.join("member");
+        let front = open_database(&member_dir)?;
+        if !front.is_stand_in() {
+            front.check_release()?;
+        }
+        let wal_dir = takeover.log_dir(config.outside_log().as_ref())?;
+        let (database, front) = match current_database(&front, &wal_dir)? {
+            Some(behind) => (behind, Some(front)),
+            None => (front, None),
+        };
         let metadata = database.metadata()?;
         let log = read_wal(&wal_dir, metadata.applied.index)?;
+        // Later releases do not start with such keys, and ignore the requests that are left in their log.
+        if ["", "3.4", "3.5"].contains(&metadata.cluster_version.get(..3).unwrap_or_default()) {
+            refuse_v2_keys(&member_dir, &log)?;
+        }
+        if let Some(own) =
+            found.checkpoint.filter(|own| own.applied > log.last.max(metadata.applied))
+        {
+            return Err(TakeoverError::Refused(format!(
+                "etcd's files in {0} end with entry {1}, but Kelson's state beside them has applied entry \
+                 {2}: one of the two was put back or is incomplete; to serve etcd's data, move {0}/state away",
+                member_dir.display(),
+                log.last.index,
+                own.applied.index
+            )));
+        }
         let applied = applied_log_id(database.path(), &metadata, &log)?;
         let roster = Roster::of_files(&member_dir.join("snap"), &metadata, &log)?;
         let (plan, _) = roster.plan(applied)?;
@@ -242,10 +253,11 @@ impl EtcdFiles {
             )));
         }
         let storage_uuid = if takeover.is_latest_export()? { log.storage_uuid } else { None };
-        Ok(Some(Self {
+        Ok(Self {
             takeover,
             wal_dir,
             database,
+            front,
             plan,
             vote,
             storage_uuid,
@@ -253,7 +265,7 @@ impl EtcdFiles {
             last_index: log.last.index,
             entries,
             view,
-        }))
+        })
     }
 
     /// Puts the complete member beside these files.
@@ -305,12 +317,25 @@ fn open_database(member_dir: &Path) -> Result<Database, TakeoverError> {
     let path = member_dir.join("snap").join("db");
     if !path.exists() {
         return Err(TakeoverError::Refused(format!(
-            "{} is missing: etcd has never finished a start in this directory; delete it to start \
-             with an empty store, or restore a snapshot",
+            "{} is missing, and the other files may hold acknowledged writes: delete nothing, but put it back, \
+             restore a snapshot into another directory, or replace this member. Only if etcd has never \
+             finished a start here, an empty directory loses nothing",
             path.display()
         )));
     }
     Ok(Database::open_locked(&path)?)
+}
+
+/// Kelson has no v2 store, and would lose its keys.
+fn refuse_v2_keys(member_dir: &Path, log: &EtcdLog) -> Result<(), TakeoverError> {
+    let keys = v2_keys(&member_dir.join("snap"), log)?;
+    let Some(first) = keys.first() else { return Ok(()) };
+    Err(TakeoverError::Refused(format!(
+        "{} has keys of the v2 API, which Kelson does not serve ({}, such as {first:?}); nothing was changed: \
+         start etcd again, {V2_KEYS_ADVICE}",
+        member_dir.display(),
+        keys.len()
+    )))
 }
 
 /// The id of the last entry that the database contains.

@@ -75,13 +75,14 @@ impl Outgoing {
         link: &Link,
     ) -> Result<Self, Status> {
         let reader = transfers.reader.clone();
+        let size_hint = reader.charged_bytes().unsigned_abs();
         let version = describe(link).await?.transfer_version;
         let open = move || Ok::<_, Fatal>((reader.etcd_marker()?, reader.transfer_to(version)?));
         let (etcd_marker, state) =
             blocking(transfers.is_simulated, open).await.map_err(internal)?.map_err(internal)?;
         Ok(Self {
             id: state.id(),
-            header: header(&state, vote, etcd_marker)?,
+            header: SnapshotHeader { size_hint, ..header(&state, vote, etcd_marker)? },
             state: BackgroundWorker::start(state, transfers.is_simulated)?,
             recent: VecDeque::new(),
             first_recent: 0,

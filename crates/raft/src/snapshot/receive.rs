@@ -168,7 +168,11 @@ async fn receive_and_install(
     *transfers.resumable.lock() = resumable;
     tracing::info!(index = applied.index, "receiving database snapshot");
     let begun = Instant::now();
-    let (received, _slot) = receive_state(transfers, chunks, incoming, slot).await?;
+    // Before the transfer takes some of the room.
+    let disk = transfers.reader.disk_space();
+    let lacking = disk.map_or(0, |disk| disk.lacks_for_state(header.size_hint));
+    let received = receive_state(transfers, chunks, incoming, slot).await;
+    let (received, _slot) = received.map_err(|status| with_room_needed(status, lacking))?;
     if received.applied() != applied {
         return Err(Status::data_loss(
             "the snapshot is not of the position that it was said to be",
@@ -192,6 +196,17 @@ async fn receive_and_install(
     }
     tracing::info!(index = applied.index, took = ?begun.elapsed(), "received database snapshot");
     install(raft, transfers, vote, received, membership_log_id, membership).await
+}
+
+/// The member keeps its own state meanwhile, and the leader tries again.
+fn with_room_needed(status: Status, lacking: u64) -> Status {
+    if lacking == 0 {
+        return status;
+    }
+    let mib = lacking.div_ceil(1 << 20);
+    let advice =
+        format!("it needs {mib} MiB more on its disk to catch up, and keeps its state until then");
+    Status::new(status.code(), format!("{}: {advice}", status.message()))
 }
 
 const DURABLE_POLL: Duration = Duration::from_millis(5);

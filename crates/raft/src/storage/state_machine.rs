@@ -13,7 +13,7 @@ use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::{Member, TxnRequest};
 use kelson_api::nested::decode_batch;
 use kelson_storage::log::Log;
-use kelson_storage::{LogId, Outcome, Reader, Store, failpoint};
+use kelson_storage::{LogId, Outcome, Reader, Rules, Store, failpoint};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use parking_lot::Mutex;
@@ -87,14 +87,17 @@ impl StateMachine {
         }
         let mut store = self.store.lock();
         let store = store.as_mut().ok_or_else(stopped)?;
-        let mut apply = || step.apply(id, store, Some(self.member_id));
+        // After a restart, the callers of this member's own commands are gone.
+        let is_awaited =
+            |it: &Command| it.origin == self.member_id && self.waiters.has_any(&[it.request_id]);
+        let mut apply = || step.apply(id, store, is_awaited);
         // Heartbeats share this thread.
         let outcomes = if step.is_brief() { apply() } else { kelson_storage::blocking(apply) }?;
         // Advance the applied index before answering, so that a caller with a result sees an index
         // that covers it.
         self.progress.set_applied(id);
         match &step {
-            Step::Commands(commands) => {
+            Step::Commands(commands, _) => {
                 let results = commands.iter().zip(outcomes);
                 let ours = results.filter(|(command, _)| command.origin == self.member_id);
                 let ours = ours.map(|(command, outcome)| (command.request_id, outcome));
@@ -114,16 +117,21 @@ impl StateMachine {
 
 /// A decoded entry.
 enum Step {
-    Commands(Vec<Command>),
+    Commands(Vec<Command>, Rules),
     Membership(Membership, Commands),
 }
 
 impl Step {
     fn of(payload: Payload) -> io::Result<Step> {
         Ok(match payload {
-            Payload::Blank => Step::Commands(Vec::new()),
-            Payload::Commands(commands) => {
-                Step::Commands(decode_batch(commands.0).map_err(io::Error::other)?.commands)
+            Payload::Blank => Step::Commands(Vec::new(), Rules::Kelson),
+            Payload::Commands(batch) => {
+                let commands = decode_batch(batch.0.clone()).map_err(io::Error::other)?.commands;
+                // The rules differ only for a grant, which spares all other entries a second decoding.
+                let grants =
+                    commands.iter().any(|it| matches!(it.op, Some(Op::RoleGrantPermission(_))));
+                let is_etcds = grants && original_in(&batch).is_some();
+                Step::Commands(commands, if is_etcds { Rules::Etcd } else { Rules::Kelson })
             }
             Payload::Membership(membership, change) => Step::Membership(membership, change),
         })
@@ -131,7 +139,7 @@ impl Step {
 
     /// Whether applying it takes time only in proportion to its size.
     fn is_brief(&self) -> bool {
-        let Step::Commands(commands) = self else { return false };
+        let Step::Commands(commands, _) = self else { return false };
         commands.iter().all(|command| match &command.op {
             Some(Op::Put(put)) => !put.ignore_value,
             Some(Op::LeaseGrant(_) | Op::LeaseCheckpoint(_)) => true,
@@ -144,14 +152,14 @@ impl Step {
     /// Whether it says who the members are, or what they run. A member that has forgotten such an
     /// entry may be unable to elect the leader that would commit it again.
     fn concerns_cluster(&self) -> bool {
-        let Step::Commands(commands) = self else { return true };
+        let Step::Commands(commands, _) = self else { return true };
         let mut ops = commands.iter().map(|command| &command.op);
         ops.any(|op| matches!(op, Some(Op::MemberPublish(_) | Op::ClusterVersionSet(_))))
     }
 
     /// Whether it says only what the state knows of the cluster, as the restart of a member does.
     fn only_repeats(&self, reader: &Reader) -> bool {
-        let Step::Commands(commands) = self else { return false };
+        let Step::Commands(commands, _) = self else { return false };
         commands.iter().all(|command| match &command.op {
             Some(Op::MemberPublish(new)) => {
                 reader.storage_uuid(new.id).as_ref() == Some(&new.storage_uuid)
@@ -164,17 +172,17 @@ impl Step {
         })
     }
 
-    /// Only the commands from `waiting` get whole replies.
+    /// Only the commands that are awaited get whole replies.
     fn apply(
         &self,
         id: LogId,
         store: &mut Store,
-        waiting: Option<u64>,
+        is_awaited: impl Fn(&Command) -> bool,
     ) -> io::Result<Vec<Outcome>> {
         match self {
-            Step::Commands(commands) => {
+            Step::Commands(commands, rules) => {
                 failpoint::hit("beforeApplyOneEntryNormal");
-                let outcomes = store.apply_for(id, commands, |it| Some(it.origin) == waiting);
+                let outcomes = store.apply_for(id, commands, *rules, is_awaited);
                 Ok(outcomes.unwrap_or_else(|e| abort("apply a log entry", &e)))
             }
             Step::Membership(membership, rows) => {
@@ -220,12 +228,17 @@ pub(crate) fn replay(log: &Log, store: &mut Store, reader: &Reader, commit: u64)
                 }
                 std::thread::sleep(ROOM_POLL);
             }
-            let id = entry.id;
-            let entry = codec::decode_entry(entry).map_err(io::Error::other)?;
-            Step::of(entry.payload)?.apply(id, store, None)?;
+            replay_entry(store, entry)?;
         }
     }
     Ok(())
+}
+
+/// Applies an entry that nobody waits for. Blocks.
+pub(crate) fn replay_entry(store: &mut Store, entry: kelson_storage::log::Entry) -> io::Result<()> {
+    let id = entry.id;
+    let entry = codec::decode_entry(entry).map_err(io::Error::other)?;
+    Step::of(entry.payload)?.apply(id, store, |_| false).map(drop)
 }
 
 /// The change of the members table that belongs to a membership entry. The bootstrap entry is

@@ -418,6 +418,7 @@ impl Peer for PeerService {
             disk_room: Some(self.proposer.disk_room(&self.reader)),
             state_bytes: Some(self.reader.charged_bytes().unsigned_abs()),
             durable_index: self.reader.durable_applied().borrow().index,
+            is_empty: crate::membership::join::is_empty(&self.log, &self.reader),
             members,
         }))
     }

@@ -92,8 +92,8 @@ async fn a_member_without_its_log_does_not_start() {
                 .expect("removes");
         }
         let error = Node::start(config.clone()).await.map(drop).expect_err("refused");
-        let StartError::Unusable { source, .. } = &error else { panic!("{error}") };
-        assert!(matches!(**source, StartError::NoLog), "{error}");
+        let StartError::Lost { damage, .. } = &error else { panic!("{error}") };
+        assert!(damage.contains("the log of this member is gone"), "{error}");
         assert!(error.is_data_loss(), "{error}");
     }
     for member in members {

@@ -286,9 +286,7 @@ impl Findings {
             return;
         }
         if error.contains(REPAIRING) {
-            let evidence =
-                "Its own is damaged, or has no room to catch up. It serves no clients meanwhile."
-                    .to_owned();
+            let evidence = "Its own is damaged. It serves no clients meanwhile.".to_owned();
             let fix = "It returns by itself, once another member is up and its disk has room for a second state. Its log says what it waits for.";
             return self.add(
                 "repair",

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kelson_raft::Node;
 use kelson_storage::Reader;
@@ -25,10 +25,15 @@ pub(crate) enum Binary {
 /// When an open rollback window ends.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum WindowDeadline {
-    /// Unit: milliseconds since 1970.
-    At(i64),
+    /// After so much more time, whatever the clock says.
+    In(Duration),
     /// Not while these members run etcd, or have not answered since this one started.
     WaitsFor(Vec<u64>),
+}
+
+/// The time of day after a duration, for people. Unit: milliseconds since 1970.
+pub(crate) fn unix_ms_after(left: Duration) -> i64 {
+    unix_ms().saturating_add(left.as_millis().try_into().unwrap_or(i64::MAX))
 }
 
 #[derive(Default)]
@@ -43,19 +48,19 @@ struct Known {
     binaries: BTreeMap<u64, Binary>,
     /// The members that have told of an open window.
     had_window: BTreeSet<u64>,
-    /// The last answer of an etcd, or the last such time that a member has told. Unit: milliseconds since 1970.
-    etcd_seen_ms: i64,
+    /// The last answer of an etcd, or the last such time that a member has told.
+    etcd_seen: Option<Instant>,
 }
 
 impl Binaries {
     /// Records an answer. Returns whether the member has changed its binary in a way that the log does not tell.
     pub(crate) fn hear(&self, member: u64, binary: Binary, metadata: &MetadataMap) -> bool {
-        let told = metadata.get(ETCD_SEEN_AGO).and_then(|it| it.to_str().ok()?.parse::<i64>().ok());
+        let told = metadata.get(ETCD_SEEN_AGO).and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
         let seen_ago_ms = if binary == Binary::Etcd { Some(0) } else { told };
         let mut known = self.known.lock();
-        if let Some(ago) = seen_ago_ms {
-            known.etcd_seen_ms = known.etcd_seen_ms.max(unix_ms() - ago.max(0));
-        }
+        let seen =
+            seen_ago_ms.and_then(|ago| Instant::now().checked_sub(Duration::from_millis(ago)));
+        known.etcd_seen = known.etcd_seen.max(seen);
         known.had_window.extend(told.map(|_| member));
         let before = known.binaries.insert(member, binary);
         before.is_some_and(|before| before != binary) && known.had_window.contains(&member)
@@ -64,7 +69,7 @@ impl Binaries {
     /// Only the time in the member's files: one that it has heard would grow on each way around.
     pub(crate) fn tell(node: &Node, metadata: &mut MetadataMap) {
         if let Some(window) = node.rollback_window().filter(|window| window.is_open()) {
-            let ago = (unix_ms() - window.etcd_seen_ms().cast_signed()).max(0);
+            let ago = window.etcd_seen().elapsed().as_millis() as u64;
             metadata.insert(ETCD_SEEN_AGO, ago.into());
         }
     }
@@ -86,8 +91,7 @@ impl Binaries {
         if !awaited.is_empty() {
             return Some(WindowDeadline::WaitsFor(awaited));
         }
-        let seen_ms = self.known.lock().etcd_seen_ms.max(window.etcd_seen_ms().cast_signed());
-        let length_ms = i64::try_from(self.window_length.get()?.as_millis()).unwrap_or(i64::MAX);
-        Some(WindowDeadline::At(seen_ms.saturating_add(length_ms)))
+        let seen = self.known.lock().etcd_seen.max(Some(window.etcd_seen()))?;
+        Some(WindowDeadline::In(self.window_length.get()?.saturating_sub(seen.elapsed())))
     }
 }

@@ -92,6 +92,8 @@ pub(super) async fn report<B>(
         }
         let result = match state.app.get() {
             Some(app) => check.run(state, app).await,
+            // A restart would only begin the wait again.
+            None if kind == "livez" && state.standby().is_some() => Ok(()),
             None => Err(STARTING.to_owned()),
         };
         if *check != HealthCheck::DiskStall {

@@ -17,7 +17,9 @@ use http::header::{self, HeaderName, HeaderValue};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use kelson_config::version::ETCD_VERSION;
 use kelson_config::{Config, FeatureGates};
+use kelson_raft::Standby;
 use serde_json::json;
+use tokio::sync::watch;
 
 use self::etcd_peers::EtcdPaths;
 use self::response::{body, error, method_not_allowed, not_found, redirect, with_type, wrong_host};
@@ -69,6 +71,8 @@ struct HttpState {
     status: status::StatusPage,
     /// Set once the member runs.
     etcd_paths: OnceLock<EtcdPaths>,
+    /// Why the start waits, while it does.
+    standby: OnceLock<watch::Receiver<Option<Standby>>>,
 }
 
 impl HttpService {
@@ -86,6 +90,7 @@ impl HttpService {
                 app,
                 metrics,
                 etcd_paths: OnceLock::new(),
+                standby: OnceLock::new(),
                 gates: config.feature_gates.clone(),
                 status: status::StatusPage::new(config, gateway.clone()),
                 gateway,
@@ -95,6 +100,12 @@ impl HttpService {
                 host_whitelist: config.host_whitelist.clone(),
             }),
         }
+    }
+
+    /// Lets probes and metrics follow a start that waits.
+    pub(crate) fn with_standby(self, standby: watch::Receiver<Option<Standby>>) -> Self {
+        self.state.standby.get_or_init(|| standby);
+        self
     }
 
     /// Gives the status page its content, once the member runs.
@@ -173,7 +184,7 @@ impl HttpService {
         let is_peer = listener_kind == ListenerKind::Peer;
         let is_client = matches!(listener_kind, ListenerKind::Client { .. });
         match path {
-            "/version" if is_peer || is_client => state.version(request.method()),
+            "/version" if is_peer || is_client => state.version(request.method(), is_peer),
             "/members" if is_peer => state.members(request.method()),
             "/health" if !is_peer => health::health(state, request).await,
             "/metrics" if !is_peer => state.metrics_page(listener_kind, request),
@@ -188,16 +199,32 @@ impl HttpService {
 }
 
 impl HttpState {
-    fn version(&self, method: &Method) -> HttpResponse {
+    fn standby(&self) -> Option<Standby> {
+        *self.standby.get()?.borrow()
+    }
+
+    fn version(&self, method: &Method, is_peer: bool) -> HttpResponse {
         if method != Method::GET {
             return method_not_allowed();
         }
         let cluster = self.app.get().and_then(|app| app.reader.cluster_version());
+        // An etcd that leads raises the cluster version to the least one that its peers tell. The old binary
+        // of this member would not start after that.
+        let server = match self.app.get().filter(|_| is_peer) {
+            None if is_peer => {
+                return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
+            }
+            Some(app) if app.node.rollback_window().is_some_and(|window| window.is_open()) => {
+                cluster.clone()
+            }
+            _ => None,
+        };
+        let server = server.as_deref().unwrap_or(ETCD_VERSION);
         let storage = cluster.clone().unwrap_or_else(|| "unknown".to_owned());
         let cluster = cluster.unwrap_or_else(|| "not_decided".to_owned());
         // Written by hand to keep etcd's order of fields.
         let text = format!(
-            "{{\"etcdserver\":\"{ETCD_VERSION}\",\"etcdcluster\":\"{cluster}\",\
+            "{{\"etcdserver\":\"{server}\",\"etcdcluster\":\"{cluster}\",\
              \"storage\":\"{storage}\"}}"
         );
         with_type("application/json", text)
@@ -227,6 +254,7 @@ impl HttpState {
         let text = scrape::page(
             &self.metrics,
             self.app.get(),
+            self.standby() == Some(Standby::Repairs),
             &self.gates,
             self.status.is_open_to(listener, request),
         );

@@ -7,7 +7,6 @@ use kelson_backup::Keys;
 use kelson_config::version::KELSON_VERSION;
 use kelson_config::{Config, FLAGS};
 use kelson_raft::member_name;
-use kelson_storage::etcd::WindowEnd;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
@@ -15,7 +14,7 @@ use super::history::{History, memory_bytes};
 use super::load::{load, ms};
 use super::model::{Backups, Certificate, Rollback, Sample, State};
 use crate::app::App;
-use crate::app::binaries::WindowDeadline;
+use crate::app::binaries::{WindowDeadline, unix_ms_after};
 use crate::events::unix_ms;
 use crate::{logging, scrape};
 
@@ -89,21 +88,23 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
 }
 
 fn rollback(app: &App, config: &Config) -> Option<Rollback> {
-    let window = app.node.rollback_window()?;
+    let window = app.node.rollback_window();
+    let given_up = app.node.rollback_given_up();
+    if window.is_none() && given_up.is_none() {
+        return None;
+    }
     let mut rollback = Rollback {
-        is_possible: window.is_open(),
+        is_possible: window.is_some_and(|window| window.is_open()),
+        given_up: given_up.unwrap_or_default(),
         window_seconds: config.rollback_window.as_secs(),
         ..Rollback::default()
     };
     match app.probes.binaries.deadline(&app.node, &app.reader) {
-        Some(WindowDeadline::At(end)) => rollback.until_unix_ms = Some(end),
+        Some(WindowDeadline::In(left)) => rollback.until_unix_ms = Some(unix_ms_after(left)),
         Some(WindowDeadline::WaitsFor(ids)) => {
             rollback.waits_for = ids.iter().map(|id| member_name(&app.reader, *id)).collect();
         }
         None => {}
-    }
-    if let Some(WindowEnd::GivenUp(reason)) = window.ended() {
-        rollback.given_up.clone_from(reason);
     }
     Some(rollback)
 }
@@ -177,7 +178,7 @@ pub(super) fn support_files(app: &App, config: &Config) -> BTreeMap<String, Stri
         }
         flags += &format!("--{name}={value}\n");
     }
-    let metrics = scrape::page(&app.metrics, Some(app), &config.feature_gates, true);
+    let metrics = scrape::page(&app.metrics, Some(app), false, &config.feature_gates, true);
     let metrics = String::from_utf8_lossy(&metrics).into_owned();
     [("flags.txt", flags), ("log.txt", log), ("metrics.txt", metrics)]
         .map(|(name, text)| (name.to_owned(), text))

@@ -29,6 +29,7 @@ struct MetricFamilies(Vec<MetricFamily>);
 pub(crate) fn page(
     metrics: &Metrics,
     app: Option<&App>,
+    is_repairing: bool,
     gates: &FeatureGates,
     shows_prefixes: bool,
 ) -> Vec<u8> {
@@ -38,7 +39,7 @@ pub(crate) fn page(
     families.gauge(
         "kelson_state_repairing",
         "1 while this member fetches another member's state in place of its own.",
-        f64::from(kelson_raft::is_repairing()),
+        f64::from(is_repairing),
     );
     match app {
         Some(app) => {

@@ -1,19 +1,16 @@
 //! The metrics of the rollback window.
 
-use kelson_storage::etcd::WindowEnd;
-
 use super::MetricFamilies;
 use crate::app::App;
-use crate::app::binaries::WindowDeadline;
+use crate::app::binaries::{WindowDeadline, unix_ms_after};
 
 pub(super) fn add(families: &mut MetricFamilies, app: &App) {
     let end = match app.probes.binaries.deadline(&app.node, &app.reader) {
-        Some(WindowDeadline::At(end_ms)) => (end_ms / 1000) as f64,
+        Some(WindowDeadline::In(left)) => (unix_ms_after(left) / 1000) as f64,
         Some(WindowDeadline::WaitsFor(_)) | None => 0.0,
     };
     let window = app.node.rollback_window();
-    let is_given_up =
-        matches!(window.and_then(|window| window.ended()), Some(WindowEnd::GivenUp(_)));
+    let is_given_up = app.node.rollback_given_up().is_some();
     families.gauge(
         "kelson_rollback_possible",
         "1 while etcd can start on this member's directory.",
@@ -26,7 +23,7 @@ pub(super) fn add(families: &mut MetricFamilies, app: &App) {
     );
     families.gauge(
         "kelson_rollback_given_up",
-        "1 if this member has given up its rollback window since its start.",
+        "1 if this member has given up its rollback window, until the cluster ends all windows.",
         f64::from(u8::from(is_given_up)),
     );
 }

@@ -1,17 +1,56 @@
-//! Replaces the process by a new one with the same id and arguments, so that no file stays open.
+//! Replaces the process by a new one with the same id, name and arguments, so that no file stays open. The
+//! new one learns from a variable that nobody has started it.
 
-use std::ffi::{CString, OsString, c_char, c_int};
+use std::ffi::{CString, OsStr, OsString, c_char, c_int};
 use std::io;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
-pub(super) fn start_again(reason: &str) -> ! {
-    tracing::info!("{reason}");
-    let binary = std::env::current_exe().ok().filter(|path| path.exists());
-    let binary = binary.unwrap_or_else(|| "/proc/self/exe".into());
-    // The first argument stays too: the binary may be installed as `etcd`, and recognizes that by this
-    // name.
-    let Err(error) = exec(binary, std::env::args_os());
+/// Holds the id of the process, the reason and the name, with spaces between them. A child has another id.
+const VARIABLE: &str = "KELSON_RESTARTED";
+
+/// Why a process starts again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reason {
+    Damage,
+    Other,
+}
+
+/// The reason and the former name, if this process has replaced itself.
+static RESTART: LazyLock<Option<(Reason, CString)>> = LazyLock::new(|| {
+    let value = std::env::var_os(VARIABLE)?;
+    let rest = value.as_bytes().strip_prefix(format!("{} ", std::process::id()).as_bytes())?;
+    [Reason::Damage, Reason::Other].into_iter().find_map(|reason| {
+        let name = rest.strip_prefix(format!("{reason:?} ").as_bytes())?;
+        Some((reason, CString::new(name).ok()?))
+    })
+});
+
+/// Why this process has replaced itself, if it has.
+pub(super) fn restarted() -> Option<Reason> {
+    RESTART.as_ref().map(|(reason, _)| *reason)
+}
+
+/// Linux names a process after the file that it runs. Init scripts find it by the name of their link.
+pub(super) fn restore_name() {
+    if let Some((_, name)) = &*RESTART
+        && let Err(error) = std::fs::write("/proc/self/comm", name.as_bytes())
+    {
+        tracing::warn!(%error, "cannot keep the name of this process");
+    }
+}
+
+pub(super) fn start_again(reason: Reason, text: &str) -> ! {
+    tracing::info!("{text}");
+    let name = std::fs::read("/proc/self/comm").unwrap_or_default();
+    let mut note = OsString::from(format!("{} {reason:?} ", std::process::id()));
+    note.push(OsStr::from_bytes(name.trim_ascii_end()));
+    let inherited = std::env::vars_os().filter(|(name, _)| name != VARIABLE);
+    let environment = inherited.chain([(VARIABLE.into(), note)]);
+    // The path may name another program by now, such as the etcd of a rollback. The first argument stays: the
+    // binary may be installed as `etcd`, and recognizes that by this name.
+    let Err(error) = exec("/proc/self/exe".into(), std::env::args_os(), environment);
     tracing::error!(%error, "cannot start again; the next start goes on from here");
     std::process::abort()
 }
@@ -22,16 +61,21 @@ pub(super) fn start_again(reason: &str) -> ! {
 fn exec(
     binary: PathBuf,
     arguments: impl Iterator<Item = OsString>,
+    environment: impl Iterator<Item = (OsString, OsString)>,
 ) -> io::Result<std::convert::Infallible> {
+    type List = *const *const c_char;
     unsafe extern "C" {
-        fn execv(binary: *const c_char, arguments: *const *const c_char) -> c_int;
+        fn execve(binary: *const c_char, arguments: List, environment: List) -> c_int;
     }
     let text = |word: OsString| CString::new(word.into_vec());
     let binary = text(binary.into())?;
     let arguments = arguments.map(text).collect::<Result<Vec<_>, _>>()?;
-    let list: Vec<_> = arguments.iter().map(|it| it.as_ptr()).chain([std::ptr::null()]).collect();
-    // SAFETY: each text ends with a zero, the list ends with a null pointer, and all outlive the call.
-    unsafe { execv(binary.as_ptr(), list.as_ptr()) };
+    let environment = environment.map(|(name, value)| text([name, value].join(OsStr::new("="))));
+    let environment = environment.collect::<Result<Vec<_>, _>>()?;
+    let [argument_list, environment_list] = [&arguments, &environment]
+        .map(|all| Vec::from_iter(all.iter().map(|it| it.as_ptr()).chain([std::ptr::null()])));
+    // SAFETY: each text ends with a zero, each list ends with a null pointer, and all outlive the call.
+    unsafe { execve(binary.as_ptr(), argument_list.as_ptr(), environment_list.as_ptr()) };
     Err(io::Error::last_os_error())
 }
 
@@ -46,7 +90,7 @@ mod tests {
         const IS_CHILD: &str = "KELSON_TEST_REPLACES_ITSELF";
         if std::env::var_os(IS_CHILD).is_some() {
             let words = ["etcd", "-c", "kill -PIPE $$; echo $0 lives"].map(OsString::from);
-            let Err(error) = exec("/bin/sh".into(), words.into_iter());
+            let Err(error) = exec("/bin/sh".into(), words.into_iter(), std::env::vars_os());
             panic!("{error}");
         }
         let mut child = Command::new(std::env::current_exe().expect("this test"));

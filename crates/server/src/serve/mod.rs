@@ -3,7 +3,6 @@
 
 mod again;
 mod consensus_thread;
-mod heal;
 mod memory;
 mod node_config;
 mod notify;
@@ -29,6 +28,7 @@ use crate::metrics::peers::TrafficByUrl;
 use crate::net::dial::Dialer;
 use crate::net::discovery::DiscoveryError;
 use crate::net::shutdown::{Signals, StopSignal};
+use again::Reason;
 pub use kelson_report::text::quoted;
 pub use memory::memory_limit;
 use server::Server;
@@ -113,6 +113,7 @@ pub fn run(config: Config) -> BoxFuture<'static, Result<ExitReason, ServeError>>
 
 async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
     let mut signals = Signals::new().map_err(ServeError::Signals)?;
+    again::restore_name();
     config.memory_limit = ByteSize(memory_limit(&config));
     if config.chooses_quota {
         config.quota_backend_bytes =
@@ -125,7 +126,7 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
         TokenProvider::from_flag(&config.auth_token).map_err(ServeError::AuthToken)?;
     let traffic = TrafficByUrl::default();
     let dialer = Dialer::of_member(&config)?.counting(traffic.clone());
-    repair::restart_at_damage(Path::new(&config.data_dir));
+    let set_aside = repair::restart_at_damage(Path::new(&config.data_dir));
     let server = Server::start(&config)?;
     let started = tokio::select! {
         started = server.start_member(&config, &dialer, traffic, token_provider) => Ok(started?),
@@ -140,14 +141,12 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
             return end;
         }
     };
-    repair::note_start(Path::new(&config.data_dir));
+    repair::note_start(Path::new(&config.data_dir), &set_aside);
     let served = tokio::select! {
         error = server.serve_member(&member, &config) => Err(error),
         signal = signals.received() => Ok(ExitReason::Signal(signal)),
         error = until_displaced(&member.app.node, &config) => Err(error),
-        () = repair::until_state_is_in_the_way(&member.app.node) => {
-            again::start_again("the disk has no room to catch up; starting again to fetch another member's state in place of this one's")
-        }
+        never = repair::note_members(&member.app.node) => match never {},
         ending = member.app.node.ended() => match ending {
             Ending::Removed => Ok(ExitReason::Removed),
             Ending::Outdated => {
@@ -155,14 +154,17 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
                 log_replacement_commands(&config, &error);
                 Err(error.into())
             }
-            Ending::Restart => again::start_again("this member takes part in its cluster; starting again with the data of etcd"),
+            Ending::Restart => again::start_again(Reason::Other, "this member takes part in its cluster; starting again with the data of etcd"),
         },
     };
     log_exit_reason(&config.name, &served);
     server.stop(Some(member)).await;
     if config.auto_heal && matches!(&served, Err(ServeError::Start(error)) if error.is_data_loss())
     {
-        again::start_again("this member has lost data; starting again to have it replaced");
+        again::start_again(
+            Reason::Other,
+            "this member has lost data; starting again to have it replaced",
+        );
     }
     served
 }

@@ -7,7 +7,7 @@ use kelson_config::{Config, Url};
 use kelson_net::dns::Resolver;
 use kelson_raft::NodeConfig;
 
-use super::{ServeError, memory, notify, texts};
+use super::{ServeError, again, memory, notify, texts};
 use crate::net::dial::Dialer;
 use crate::net::discovery::{self, DiscoveryError};
 use crate::net::shutdown::signal_guard;
@@ -55,6 +55,8 @@ pub(super) async fn node_config(
         max_request_bytes: config.max_request_bytes,
         snapshot_catchup_entries: config.snapshot_catchup_entries,
         force_new_cluster: config.force_new_cluster,
+        is_restart: again::restarted().is_some(),
+        auto_heal: config.auto_heal,
         max_learners: config.max_learners,
         etcd_wal_dir: (!config.wal_dir.is_empty()).then(|| config.wal_dir.clone().into()),
         connect: dialer.connector(),

@@ -1,57 +1,52 @@
-//! Starts the process again when its state has to be replaced by another member's, which only a start does,
-//! and keeps what that start needs.
+//! Starts the process again when its state has to be replaced, which only a start does, and keeps what that
+//! start needs.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kelson_raft::Node;
 use kelson_storage::{Addresses, repair};
 
-use super::again::start_again;
+use super::again::{self, Reason, start_again};
 
-/// Holds the number of damaged states at the last restart for damage.
-const RESTARTED: &str = "restarted-for-damage";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// So many checks in a row must find that the member cannot catch up.
-const STUCK_CHECKS: u32 = 3;
+
+/// False while a restart for damage has set no state aside. Another one would only loop, whereas a supervisor
+/// backs off.
+static MAY_RESTART: AtomicBool = AtomicBool::new(true);
+
+/// The number of states that were set aside before this start.
+pub(super) struct SetAside(Option<usize>);
+
+impl SetAside {
+    fn count(data_dir: &Path) -> Self {
+        Self(repair::damaged_states(&data_dir.join("member")).ok().map(|all| all.len()))
+    }
+}
 
 /// Has damage that the running member finds lead to a new start, which needs no supervisor.
-pub(super) fn restart_at_damage(data_dir: &Path) {
-    let member_dir: PathBuf = data_dir.join("member");
-    kelson_storage::on_damage(move || {
-        let Ok(damaged) = repair::damaged_states(&member_dir) else { return };
-        let count = damaged.len().to_string();
-        let path = member_dir.join(RESTARTED);
-        // The last such start has found no damage, so another one would only loop. A supervisor backs off.
-        if fs::read_to_string(&path).is_ok_and(|before| before == count) {
-            let _stays = fs::remove_file(&path);
-        } else if fs::write(&path, count).is_ok() {
-            start_again("the state is damaged; starting again to repair it");
+pub(super) fn restart_at_damage(data_dir: &Path) -> SetAside {
+    MAY_RESTART.store(again::restarted() != Some(Reason::Damage), Ordering::Relaxed);
+    kelson_storage::on_damage(|| {
+        if MAY_RESTART.load(Ordering::Relaxed) {
+            start_again(Reason::Damage, "the state is damaged; starting again to repair it");
         }
     });
+    SetAside::count(data_dir)
 }
 
-/// Forgets the last restart for damage, once a start has set a state aside: the operator may delete that.
-pub(super) fn note_start(data_dir: &Path) {
-    let member_dir = data_dir.join("member");
-    let path = member_dir.join(RESTARTED);
-    let count = repair::damaged_states(&member_dir).map(|damaged| damaged.len().to_string());
-    if let (Ok(before), Ok(count)) = (fs::read_to_string(&path), count)
-        && before != count
-    {
-        let _stays = fs::remove_file(&path);
-    }
+/// Call this when the member has started.
+pub(super) fn note_start(data_dir: &Path, before: &SetAside) {
+    MAY_RESTART.fetch_or(SetAside::count(data_dir).0 > before.0, Ordering::Relaxed);
     if kelson_storage::is_reading_abandoned() {
-        start_again("starting again to end the thread that reads the damaged state");
+        start_again(Reason::Other, "starting again to end the thread that reads the damaged state");
     }
 }
 
-/// Notes the members outside the state whenever they change. Returns when the next start should replace the
-/// state, because the disk has no room for the member to catch up.
-pub(super) async fn until_state_is_in_the_way(node: &Node) {
+/// Notes the members outside the state whenever they change, so that a repair finds them.
+pub(super) async fn note_members(node: &Node) -> std::convert::Infallible {
     let mut noted = None;
-    let mut stuck_checks = 0;
     let mut ticker = node.ticker(CHECK_INTERVAL);
     loop {
         let reader = node.reader();
@@ -61,13 +56,7 @@ pub(super) async fn until_state_is_in_the_way(node: &Node) {
         let Some(dir) = node.data_dir().filter(|_| !node.waits_for_majority()) else {
             return std::future::pending().await;
         };
-        stuck_checks = if node.would_fit_another_state().await { stuck_checks + 1 } else { 0 };
-        if stuck_checks >= STUCK_CHECKS {
-            match tokio::task::spawn_blocking(move || dir.set_wants_state()).await {
-                Ok(Ok(())) => return,
-                failed => tracing::warn!(error = ?failed, "cannot ask the next start for a state"),
-            }
-        } else if noted.as_ref() != Some(&members) && !members.peer_urls.is_empty() {
+        if noted.as_ref() != Some(&members) && !members.peer_urls.is_empty() {
             let write = move || {
                 let is_there = Addresses::read_last_known(&dir).as_ref() == Some(&members);
                 // A full disk is reported elsewhere, and the next check tries again.

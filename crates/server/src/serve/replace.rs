@@ -81,7 +81,14 @@ mod tests {
         assert!(text.starts_with(&format!("{etcdctl} member remove ab && {etcdctl} ")), "{text}");
         assert!(commands(&config, &StartError::Removed(1)).is_none(), "no loss");
         config.initial_cluster = "m1=https://10.0.0.1:2380".into();
-        assert!(commands(&config, &StartError::NoLog).is_none(), "alone");
+        let lost = StartError::Lost {
+            member: None,
+            damage: String::new(),
+            advice: String::new(),
+            needs_replacing: true,
+            has_other_members: false,
+        };
+        assert!(commands(&config, &lost).is_none(), "alone");
         assert!(
             commands(&config, &StartError::AlreadyBootstrapped(0xab)).is_some(),
             "told by others"

@@ -11,7 +11,7 @@ use http::Request;
 use kelson_api::command::{MemberPublish, command::Op};
 use kelson_config::{Config, TlsSettings, Url};
 use kelson_net::tls::ServerTls;
-use kelson_raft::RollbackSettings;
+use kelson_raft::{NO_DATA, Node, NodeConfig, RollbackSettings, Standby};
 use kelson_storage::etcd::Note;
 use kelson_storage::{DefragmentError, Reader, StoreMaintenance};
 use tokio::sync::watch;
@@ -20,7 +20,7 @@ use tonic::Status;
 
 use super::consensus_thread::ConsensusThread;
 use super::node_config::{is_behind_proxy, node_config, sole_voter_wait};
-use super::{ServeError, heal, log_replacement_commands, notify, texts};
+use super::{ServeError, log_replacement_commands, notify, texts};
 use crate::activity::Activity;
 use crate::activity::audit::Audit;
 use crate::app::App;
@@ -62,6 +62,8 @@ pub(super) struct Server {
     /// The gRPC services for other members; `None` until the member runs.
     peer_grpc: watch::Sender<Option<PeerGrpcService>>,
     app: Arc<OnceLock<App>>,
+    /// Why the start waits, while it does.
+    standby: watch::Sender<Option<Standby>>,
     /// Answers `kelson doctor` until the member is ready, which takes a quorum.
     early_report: Arc<OnceLock<EarlyReport>>,
     http: HttpService,
@@ -150,10 +152,13 @@ impl Server {
         let grpc = watch::Sender::new(None);
         let limits = config.limits();
         let gateway = Gateway::new(grpc.subscribe(), limits.max_decoding_bytes());
+        let standby = watch::Sender::new(None);
+        let http = HttpService::new(config, Arc::clone(&metrics), Arc::clone(&app), gateway);
         Self {
             grpc,
             peer_grpc: watch::Sender::new(None),
-            http: HttpService::new(config, Arc::clone(&metrics), Arc::clone(&app), gateway),
+            http: http.with_standby(standby.subscribe()),
+            standby,
             app,
             early_report: Arc::default(),
             rules: ConnectionRules::new(config),
@@ -220,6 +225,7 @@ impl Server {
             ClientRole::Both => self.rules.serving_http(),
             ClientRole::GrpcOnly | ClientRole::HttpOnly => self.rules.clone(),
         };
+        let rules = rules.refusing_grpc_during(self.standby.subscribe());
         let limit = Some(limit.clone());
         self.tasks
             .spawn(listener.serve(rules, limit, self.shutdown.clone(), direct, handler).boxed());
@@ -238,19 +244,23 @@ impl Server {
     fn serve_peers(&mut self, listener: Listener, checks_addresses: bool) {
         let http = self.http.clone();
         let grpc = self.peer_grpc.subscribe();
+        let standby = self.standby.subscribe();
         let handler = move |request: Request<tonic::body::Body>| {
             let http = http.clone();
             let is_grpc =
                 GrpcService::is_grpc(&request) || kelson_raft::is_frames_request(&request);
             let service = is_grpc.then(|| grpc.borrow().clone());
+            let standby = *standby.borrow();
             async move {
                 match service {
                     None => http.call(ListenerKind::Peer, request).await,
                     Some(Some(service)) => service.call(request).await,
-                    Some(None) if kelson_raft::is_repairing() => {
-                        Status::unavailable(REPAIRING).into_http()
-                    }
-                    Some(None) => Status::unavailable("the member is starting").into_http(),
+                    Some(None) => Status::unavailable(match standby {
+                        Some(Standby::Repairs) => REPAIRING,
+                        Some(Standby::Empty) => NO_DATA,
+                        None => "the member is starting",
+                    })
+                    .into_http(),
                 }
             }
         };
@@ -277,7 +287,9 @@ impl Server {
             .map_err(|error| ServeError::Audit(config.audit_log.clone(), error))?;
         let rollback =
             RollbackSettings::new(!config.rollback_window.is_zero(), config.quota_flag());
-        let start = heal::start(node_config(config, dialer).await?, config.auto_heal, rollback);
+        let standby = self.standby.clone();
+        let settings = NodeConfig { standby, ..node_config(config, dialer).await? };
+        let start = Node::start_with_rollback(settings, rollback);
         let started = self.consensus.run(start).await;
         let (node, reader) =
             started.inspect_err(|error| log_replacement_commands(config, error))?;

@@ -113,6 +113,13 @@ fn cut(name: &str) -> String {
     name.chars().take(128).collect()
 }
 
+/// A name is a key of etcd's database, also in each snapshot and export.
+fn check_name(name: &str) -> Result<(), Error> {
+    /// Source: bbolt's `MaxKeySize`.
+    const NAME_BYTES_MAX: usize = 32_768;
+    if name.len() > NAME_BYTES_MAX { Err(Error::NameTooLong) } else { Ok(()) }
+}
+
 #[tonic::async_trait]
 impl Auth for AuthService {
     async fn auth_enable(
@@ -173,6 +180,7 @@ impl Auth for AuthService {
         request: Request<AuthUserAddRequest>,
     ) -> Result<Response<AuthUserAddResponse>, Status> {
         let (caller, mut request) = self.admission.admit(request)?;
+        check_name(&request.name)?;
         caller.call.notes().target.clone_from(&request.name);
         // Hashing is expensive, so only an administrator may cause it.
         caller.require_admin().await?;
@@ -256,6 +264,7 @@ impl Auth for AuthService {
         request: Request<AuthRoleAddRequest>,
     ) -> Result<Response<AuthRoleAddResponse>, Status> {
         let (caller, request) = self.admission.admit(request)?;
+        check_name(&request.name)?;
         let header = self.change(caller, Op::RoleAdd(request)).await?;
         Ok(Response::new(AuthRoleAddResponse { header }))
     }

@@ -233,6 +233,14 @@ impl Cluster for ClusterService {
         self.cluster_view().check_add(&request, self.app.limits.max_learners)?;
         let peer_urls = peer_urls::parse(&request.peer_ur_ls)?;
         let change = MemberChange::Add { peer_urls, is_learner: request.is_learner };
+        let node = &self.app.node;
+        // Its log is written for etcd, and only an etcd can commit a change without the new voter.
+        if !request.is_learner
+            && node.voters().len() == 1
+            && node.rollback_window().is_some_and(|window| window.is_open())
+        {
+            return Err(Error::SecondVoterInWindow.into());
+        }
         let id = caller.change_members(change).await?;
         let members = self.members();
         let member = members.iter().find(|member| member.id == id).cloned();

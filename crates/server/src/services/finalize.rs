@@ -12,6 +12,9 @@ use crate::app::App;
 
 /// Longest wait for the members that answer to end their windows.
 const END_TIMEOUT: Duration = Duration::from_secs(3);
+/// Each first reads its state, at about this speed. The client waits only so much longer for that.
+const READ_BYTES_PER_SECOND: u64 = 100 << 20;
+const READ_TIMEOUT: Duration = Duration::from_secs(9);
 const POLL: Duration = Duration::from_millis(50);
 
 pub(crate) struct FinalizeService(App);
@@ -31,7 +34,9 @@ impl RollbackWindow for FinalizeService {
             Admission::new(app).admit_unary(request.metadata(), request.extensions(), true)?;
         caller.require_admin().await?;
         app.node.propose(kelson_storage::etcd::RollbackWindow::end_command()).await?.result?;
-        let deadline = Instant::now() + END_TIMEOUT;
+        let reading =
+            Duration::from_secs(app.reader.sizes().in_use.unsigned_abs() / READ_BYTES_PER_SECOND);
+        let deadline = Instant::now() + END_TIMEOUT + reading.min(READ_TIMEOUT);
         let is_ending = |id: &u64| !app.node.runs_etcd(*id) && app.reader.has_served(*id);
         while app.reader.etcd_members().iter().any(is_ending) && Instant::now() < deadline {
             tokio::time::sleep(POLL).await;

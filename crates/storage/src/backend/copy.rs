@@ -90,6 +90,7 @@ pub(crate) struct DatabaseCopy<F> {
     /// Checksums of all written pairs. They are right only if no key is written twice, which only
     /// `finish` needs.
     content: ContentChecksums,
+    has_failed: bool,
 }
 
 impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
@@ -106,6 +107,7 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
             unflushed_bytes: 0,
             written: 0,
             content: ContentChecksums::default(),
+            has_failed: false,
         })
     }
 
@@ -163,7 +165,7 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         if let Some(backend) = &mut self.backend
             && self.unflushed_pairs > 0
         {
-            backend.flush()?;
+            backend.flush().inspect_err(|_| self.has_failed = true)?;
         }
         self.unflushed_pairs = 0;
         self.unflushed_bytes = 0;
@@ -177,6 +179,14 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
             backend.close();
         }
         Ok(())
+    }
+
+    /// Closes the files of a copy that is not wanted. After a failure sled cannot close them, because it
+    /// would flush again.
+    pub(crate) fn discard(&mut self) {
+        if let Some(backend) = self.backend.take().filter(|_| !self.has_failed) {
+            backend.close();
+        }
     }
 
     fn reopen(&mut self) -> Result<(), EngineError> {

@@ -13,8 +13,8 @@ use std::time::Duration;
 use rustix::fs::{FlockOperation, flock};
 
 use super::pin::{names_file, pin};
-use super::rollback::{KELSON_LOG_DIR, RECORD_FILE, has_etcd_written};
-use crate::base::error::OpenError;
+use super::rollback::{KELSON_LOG_DIR, RECORD_FILE, WindowRecord, has_etcd_written};
+use crate::base::error::{ASK_CHECK, OpenError};
 pub use crate::base::foreign::is_foreign;
 use crate::base::timeout::Timeout;
 
@@ -45,6 +45,40 @@ pub struct Identity {
     pub member_id: u64,
 }
 
+/// Whose files of Kelson a data directory has.
+#[derive(Debug)]
+pub enum Owner {
+    /// It has none, or only what a first start leaves before it knows its ids.
+    Nobody,
+    /// Those of the member that its identity names.
+    Member,
+    /// The identity is damaged, or is missing beside data.
+    Lost(OpenError),
+}
+
+impl Owner {
+    /// Reads the identity, and changes nothing.
+    ///
+    /// # Errors
+    /// The directory cannot be read, or a newer version has written it.
+    pub fn of(data_dir: &Path) -> Result<Self, OpenError> {
+        let member_dir = data_dir.join("member");
+        let has_file = match read_identity(&member_dir) {
+            Ok(Some((_, Some(_)))) => return Ok(Self::Member),
+            Err(error @ OpenError::Damaged { .. }) => return Ok(Self::Lost(error)),
+            read => read?.is_some(),
+        };
+        // The log gets its first vote before the ids are written, and the state comes after them.
+        let is_segment = |name: &String| name.ends_with(".wal") && !name.contains('-');
+        let has_log = !has_file && names(&member_dir.join("wal"))?.iter().any(is_segment);
+        let mut has_data = has_log || is_there(&member_dir.join(KELSON_LOG_DIR))?;
+        for name in names(&member_dir)?.iter().filter(|name| name.starts_with("state")) {
+            has_data |= !names(&member_dir.join(name))?.is_empty();
+        }
+        Ok(if has_data { Self::Lost(missing_identity(&member_dir)) } else { Self::Nobody })
+    }
+}
+
 /// A locked data directory. No other process can use it until this is dropped.
 #[derive(Debug)]
 pub struct DataDir {
@@ -70,19 +104,22 @@ impl DataDir {
     ///
     /// Existing files stay unchanged in these cases.
     pub fn open(data_dir: &Path) -> Result<Self, OpenError> {
+        refuse_etcd(&data_dir.join("member"))?;
+        Self::lock(data_dir)
+    }
+
+    /// As [`Self::open`], for a caller that has already found out whether etcd's files count.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn lock(data_dir: &Path) -> Result<Self, OpenError> {
         let member_dir = data_dir.join("member");
-        refuse_etcd(&member_dir)?;
         make_dir(data_dir)?;
         make_dir(&member_dir)?;
         let lock = lock(data_dir, &member_dir)?;
-        let path = identity_path(&member_dir);
-        let (storage_uuid, identity) = match fs::read_to_string(&path) {
-            Ok(text) => parse(&path, &text)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => create(&member_dir)?,
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                return Err(damaged(&path, "it is not text"));
-            }
-            Err(error) => return Err(OpenError::unread("read", &path, error)),
+        let (storage_uuid, identity) = match read_identity(&member_dir)? {
+            Some(read) => read,
+            None => create(&member_dir)?,
         };
         move_log_into_place(&member_dir)?;
         let has_log_beside = is_there(&member_dir.join(KELSON_LOG_DIR))?;
@@ -100,13 +137,13 @@ impl DataDir {
         })
     }
 
-    /// As [`Self::open`], but all paths that it gives follow the locked directory if that is moved. It
+    /// As [`Self::lock`], but all paths that it gives follow the locked directory if that is moved. It
     /// stays open until the process ends. Messages need [`crate::with_real_paths`].
     ///
     /// # Errors
     /// As [`Self::open`], or the directory has just been replaced.
-    pub fn open_pinned(path: &Path) -> Result<Self, OpenError> {
-        let opened = Self::open(path)?;
+    pub fn lock_pinned(path: &Path) -> Result<Self, OpenError> {
+        let opened = Self::lock(path)?;
         let pinned = pin(&opened.member_dir).and_then(|dir| {
             match names_file(&dir.join("lock"), &opened.lock)? {
                 true => Ok(dir),
@@ -210,6 +247,25 @@ pub(crate) fn storage_uuid_in(member_dir: &Path) -> Result<[u8; 16], OpenError> 
     Ok(parse(&path, &text)?.0)
 }
 
+/// The UUID of the directory, and the ids once they are known.
+type IdentityFile = ([u8; 16], Option<Identity>);
+
+fn read_identity(member_dir: &Path) -> Result<Option<IdentityFile>, OpenError> {
+    let path = identity_path(member_dir);
+    match fs::read_to_string(&path) {
+        Ok(text) => parse(&path, &text).map(Some),
+        Err(error) if is_absent(&error) => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            Err(damaged(&path, "it is not text"))
+        }
+        Err(error) => Err(OpenError::unread("read", &path, error)),
+    }
+}
+
+fn missing_identity(member_dir: &Path) -> OpenError {
+    damaged(&identity_path(member_dir), "it is missing although the directory holds data")
+}
+
 fn identity_path(member_dir: &Path) -> PathBuf {
     member_dir.join("identity")
 }
@@ -290,7 +346,7 @@ fn move_log_into_place(member_dir: &Path) -> Result<(), OpenError> {
     let usual = member_dir.join("wal");
     if is_there(&beside)?
         && !is_there(&member_dir.join(RECORD_FILE))?
-        && !has_etcd_snap(member_dir)?
+        && has_placeholder(member_dir)?
     {
         let _may_be_missing = fs::remove_file(usual.join(NOTE_FILE));
         let _both_names_work = fs::rename(beside, usual);
@@ -298,10 +354,18 @@ fn move_log_into_place(member_dir: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Whether Kelson has a member here that lacks nothing which etcd has done.
+/// Whether Kelson has a member here, and etcd's log does not show that etcd has run since. A start asks
+/// more: see `etcd::EtcdFiles`.
 pub(crate) fn has_current_member(member_dir: &Path) -> Result<bool, OpenError> {
-    Ok(is_there(&identity_path(member_dir))?
-        && !(has_etcd_snap(member_dir)? && has_etcd_written(member_dir)?))
+    if !is_there(&identity_path(member_dir))? {
+        return Ok(false);
+    }
+    if has_placeholder(member_dir)? {
+        return Ok(true);
+    }
+    let record = WindowRecord::read(member_dir)?;
+    let log_dir = member_dir.join(record.map_or("wal".into(), |record| record.log_dir));
+    Ok(!has_etcd_log(&log_dir)? || !has_etcd_written(&log_dir)?)
 }
 
 /// Refuses a data directory of etcd. etcd keeps a bbolt file in `snap`, and the names of its log
@@ -315,12 +379,18 @@ fn refuse_etcd(member_dir: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
+/// Whether `snap/db` is the placeholder, on which no etcd has run.
+pub(crate) fn has_placeholder(member_dir: &Path) -> Result<bool, OpenError> {
+    let path = member_dir.join("snap/db");
+    let has_length = fs::metadata(&path).map(|file| file.len() == PLACEHOLDER.len() as u64);
+    match has_length.and_then(|has_length| Ok(has_length && fs::read(&path)? == PLACEHOLDER)) {
+        Err(error) if is_absent(&error) => Ok(false),
+        read => read.map_err(|error| OpenError::unread("read", &path, error)),
+    }
+}
+
 pub(crate) fn has_etcd_snap(member_dir: &Path) -> Result<bool, OpenError> {
-    let database = member_dir.join("snap/db");
-    let is_placeholder = fs::metadata(&database)
-        .is_ok_and(|file| file.len() == PLACEHOLDER.len() as u64)
-        && fs::read(&database).is_ok_and(|bytes| bytes == PLACEHOLDER);
-    Ok(!is_placeholder && is_there(&member_dir.join("snap"))?)
+    Ok(!has_placeholder(member_dir)? && is_there(&member_dir.join("snap"))?)
 }
 
 pub(crate) fn has_etcd_log(wal_dir: &Path) -> Result<bool, OpenError> {
@@ -355,10 +425,9 @@ fn lock(data_dir: &Path, member_dir: &Path) -> Result<File, OpenError> {
 /// Creates the identity of a new directory. A directory that has a log or a state but no identity
 /// is not new, and is refused.
 fn create(member_dir: &Path) -> Result<([u8; 16], Option<Identity>), OpenError> {
-    for name in ["wal", "state"] {
+    for name in ["wal", KELSON_LOG_DIR, "state"] {
         if !names(&member_dir.join(name))?.is_empty() {
-            let path = identity_path(member_dir);
-            return Err(damaged(&path, "it is missing although the directory holds data"));
+            return Err(missing_identity(member_dir));
         }
     }
     let mut storage_uuid = [0; 16];
@@ -389,16 +458,16 @@ fn parse(path: &Path, text: &str) -> Result<([u8; 16], Option<Identity>), OpenEr
         return Err(damaged(path, "its first line is wrong"));
     }
     let format = lines.next().and_then(|line| line.strip_prefix("format ")?.parse::<u32>().ok());
-    match format {
-        Some(FORMAT) => {}
-        Some(found) => {
-            return Err(OpenError::NewerVersion { path: path.to_owned(), found, known: FORMAT });
-        }
-        None => return Err(damaged(path, "it has no format version")),
+    let format = format.ok_or_else(|| damaged(path, "it has no format version"))?;
+    let (body, crc) = text.split_at(text.rfind("crc ").unwrap_or(text.len()));
+    let fits = |body: &str| crc == format!("crc {:08x}\n", crc32c::crc32c(body.as_bytes()));
+    // If the checksum fits today's version, a bit of that number has flipped.
+    let as_today = body.replacen(&format!("format {format}"), &format!("format {FORMAT}"), 1);
+    if format != FORMAT && !fits(&as_today) {
+        let path = path.to_owned();
+        return Err(OpenError::NewerVersion { path, found: format, known: FORMAT });
     }
-    let body_len = text.rfind("crc ").ok_or_else(|| damaged(path, "it has no checksum"))?;
-    let (body, crc) = text.split_at(body_len);
-    if crc != format!("crc {:08x}\n", crc32c::crc32c(body.as_bytes())) {
+    if !fits(body) {
         return Err(damaged(path, "its checksum does not match"));
     }
     let field = |name: &str| {
@@ -415,12 +484,7 @@ fn parse(path: &Path, text: &str) -> Result<([u8; 16], Option<Identity>), OpenEr
 }
 
 fn damaged(path: &Path, reason: &str) -> OpenError {
-    OpenError::Damaged {
-        path: path.to_owned(),
-        reason: reason.to_owned(),
-        advice: "restore the directory from a snapshot or replace this member; if this is a copy of the \
-                 directory of a running member, it is no backup: `etcdctl snapshot save` makes one",
-    }
+    OpenError::Damaged { path: path.to_owned(), reason: reason.to_owned(), advice: ASK_CHECK }
 }
 
 #[cfg(test)]
@@ -495,6 +559,8 @@ mod tests {
         let path = temp.path().join("member/identity");
         let good = fs::read_to_string(&path).expect("reads");
         fs::write(&path, good.replace("format 1", "format 2")).expect("writes");
+        assert!(refusal(temp.path()).contains("checksum"), "a flipped bit");
+        fs::write(&path, "kelson member\nformat 2\nanything\n").expect("writes");
         assert!(refusal(temp.path()).contains("newer"));
         for at in 0..good.len() {
             let mut bytes = good.clone().into_bytes();

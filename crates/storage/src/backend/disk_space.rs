@@ -7,6 +7,9 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use rustix::fs::StatVfs;
 
 /// Free space below which clients should stop writing. Unit: bytes.
 const FREE_BYTES_MIN: u64 = 256 << 20;
@@ -28,7 +31,7 @@ const COPY_STEP_BYTES: u64 = 14 << 20;
 pub struct DiskSpace {
     /// The directory of these files.
     pub dir: PathBuf,
-    /// Free bytes of the file system.
+    /// Free bytes of the file system that this user may write.
     pub free_bytes: u64,
     /// Bytes that should stay free.
     pub wanted_bytes: u64,
@@ -39,10 +42,15 @@ impl DiskSpace {
     #[must_use]
     pub fn of(dir: &Path) -> Option<DiskSpace> {
         let stat = rustix::fs::statvfs(dir).ok()?;
-        let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        let free_bytes = bytes(stat.f_bavail);
-        let wanted_bytes = wanted(bytes(stat.f_blocks));
+        let free_bytes = writable_blocks(dir, &stat).saturating_mul(stat.f_frsize);
+        let wanted_bytes = wanted(stat.f_blocks.saturating_mul(stat.f_frsize));
         Some(DiskSpace { dir: dir.to_owned(), free_bytes, wanted_bytes })
+    }
+
+    /// How many more bytes have to be free to receive a state of this size.
+    #[must_use]
+    pub fn lacks_for_state(&self, bytes: u64) -> u64 {
+        (bytes + self.wanted_bytes / 2).saturating_sub(self.free_bytes)
     }
 
     /// Whether clients should stop writing because too little space is free.
@@ -50,6 +58,26 @@ impl DiskSpace {
     pub fn is_short(&self) -> bool {
         self.free_bytes < self.wanted_bytes
     }
+}
+
+/// ext4 keeps some free blocks for root. On other file systems, nobody may write the blocks that are free
+/// but not available.
+fn writable_blocks(dir: &Path, stat: &StatVfs) -> u64 {
+    const EXT4_MAGIC: u32 = 0xef53;
+    // The root of a user namespace is another user for the file system.
+    static IS_ROOT: LazyLock<bool> = LazyLock::new(|| {
+        let is_own = |map: String| map.split_whitespace().take(2).eq(["0", "0"]);
+        rustix::process::geteuid().is_root()
+            && fs::read_to_string("/proc/self/uid_map").is_ok_and(is_own)
+    });
+    let is_ext4 = || rustix::fs::statfs(dir).is_ok_and(|it| it.f_type as u32 == EXT4_MAGIC);
+    if !*IS_ROOT || !is_ext4() {
+        return stat.f_bavail;
+    }
+    // ext4 keeps at most 4096 blocks for itself, or a fiftieth of the device, which has more than `f_blocks`.
+    // Source: `ext4_set_resv_clusters`.
+    let own_blocks = (stat.f_blocks / 40).min(4096);
+    stat.f_bavail.max(stat.f_bfree.saturating_sub(own_blocks))
 }
 
 /// Disk space that the files below `dir` use. Files that disappear during the count are skipped.
@@ -71,7 +99,7 @@ pub(crate) fn used_bytes(dir: &Path) -> u64 {
 
 /// Free bytes of the file system that holds `dir`, or `u64::MAX` if it does not report them.
 pub(crate) fn free_bytes(dir: &Path) -> u64 {
-    rustix::fs::statvfs(dir).map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
+    DiskSpace::of(dir).map_or(u64::MAX, |space| space.free_bytes)
 }
 
 /// Size of the file system that holds `dir`, or will hold it once created. `u64::MAX` if the file

@@ -37,7 +37,7 @@ const ALARM: u8 = b'x';
 /// Value files by number. Only `values` sees these pairs.
 const FILE: u8 = b'z';
 
-const APPLIED: &[u8] = b"mapplied";
+pub(super) const APPLIED: &[u8] = b"mapplied";
 const MEMBERSHIP: &[u8] = b"mmembership";
 const CLUSTER_VERSION: &[u8] = b"mcluster_version";
 const SCHEDULED: &[u8] = b"mcompact_scheduled";
@@ -45,7 +45,7 @@ const FINISHED: &[u8] = b"mcompact_finished";
 pub(crate) const SCHEMA: &[u8] = b"mschema";
 const TALLY: &[u8] = b"mtally";
 const CHAIN: &[u8] = b"mchain";
-const INSTALLED: &[u8] = b"minstalled";
+pub(super) const INSTALLED: &[u8] = b"minstalled";
 const AUTH_ENABLED: &[u8] = b"mauth_enabled";
 const AUTH_REVISION: &[u8] = b"mauth_revision";
 

@@ -12,8 +12,6 @@ const BEGAN_EMPTY: &str = "began-empty";
 
 /// `kelson recover --survivor` has begun, and has not bumped the revision yet.
 const RECOVERING: &str = "recovering";
-/// The disk has no room for the state to catch up, but would have for another member's in its place.
-const WANTS_STATE: &str = "wants-state";
 
 /// Why a member must not take part in its cluster again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -73,26 +71,6 @@ impl DataDir {
             return self.mark(RECOVERING);
         }
         self.unmark(RECOVERING)
-    }
-
-    /// Asks the next start to try whether another member's state can replace this one's.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
-    pub fn set_wants_state(&self) -> Result<(), OpenError> {
-        self.mark(WANTS_STATE)
-    }
-
-    /// Whether the last run has asked for that. Only one start learns of it.
-    ///
-    /// # Errors
-    /// The directory cannot be read or written.
-    pub fn take_wants_state(&self) -> Result<bool, OpenError> {
-        let wants_state = is_there(&self.member_dir().join(WANTS_STATE))?;
-        if wants_state {
-            self.unmark(WANTS_STATE)?;
-        }
-        Ok(wants_state)
     }
 
     fn unmark(&self, name: &str) -> Result<(), OpenError> {

@@ -19,15 +19,17 @@ const FRAME_BYTES: usize = 8;
 /// A frame, and enough of its record to tell who has written it.
 const HEAD_BYTES: usize = FRAME_BYTES + KELSON_FIELD.len();
 
-const ADVICE: &str = "repair this; or, only if etcd has not run here since Kelson has, delete the file \
-                      `member/rollback-window`, which gives up the rollback";
+/// The advice where nothing tells whether etcd has run.
+const ADVICE: &str = "put the missing files back; or, only if etcd has not run here since Kelson has, move \
+                      `member/snap`, `member/rollback-window` and etcd's log out of the data directory, which \
+                      gives up the rollback";
 
 /// What a member keeps about its rollback window.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WindowRecord {
     /// The last entry of etcd's log at the takeover.
     pub(crate) opened_at: u64,
-    /// When this member last knew of a running etcd. Unit: milliseconds since 1970.
+    /// The time of the takeover, for people. Unit: milliseconds since 1970.
     pub(crate) etcd_seen_ms: u64,
     /// The inode of `member`. A copy of the directory has another, and does not own a log outside.
     pub(crate) inode: u64,
@@ -36,14 +38,14 @@ pub(crate) struct WindowRecord {
 }
 
 impl WindowRecord {
+    /// `None` if the file is missing or damaged. That proves nothing about the window.
     pub(crate) fn read(member_dir: &Path) -> Result<Option<Self>, OpenError> {
         let path = member_dir.join(RECORD_FILE);
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(|error| OpenError::unread("read", &path, error))?,
         };
-        let reason = "it is no record of a rollback window".to_owned();
-        Self::decode(&bytes).map(Some).ok_or(OpenError::Damaged { path, reason, advice: ADVICE })
+        Ok(Self::decode(&bytes))
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
@@ -82,8 +84,8 @@ pub(crate) fn parse_log_name(name: &str) -> Option<(u64, u64)> {
 
 /// Whether etcd has promised anything that Kelson's files lack. Kelson begins a new file of etcd's log at each
 /// start, so any record of etcd in the last file is newer.
-pub(crate) fn has_etcd_written(member_dir: &Path) -> Result<bool, OpenError> {
-    search_last_file(member_dir, |file| {
+pub(crate) fn has_etcd_written(log_dir: &Path) -> Result<bool, OpenError> {
+    search_last_file(log_dir, |file| {
         let mut input = BufReader::with_capacity(1 << 18, file);
         let mut head = [0; HEAD_BYTES];
         loop {
@@ -103,41 +105,36 @@ pub(crate) fn has_etcd_written(member_dir: &Path) -> Result<bool, OpenError> {
 
 /// For a damaged log, whose records cannot be followed: fails if anything in its last file looks like a
 /// record of etcd.
-pub(crate) fn check_etcd_has_not_written(member_dir: &Path) -> Result<(), OpenError> {
+pub(crate) fn check_etcd_has_not_written(log_dir: &Path) -> Result<(), OpenError> {
     let search = |mut file: File| {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
-        match bytes.windows(HEAD_BYTES).step_by(FRAME_BYTES).any(is_etcds) {
-            true => Err(io::Error::other("its last file is damaged")),
-            false => Ok(false),
-        }
+        Ok(bytes.windows(HEAD_BYTES).step_by(FRAME_BYTES).any(is_etcds))
     };
-    search_last_file(member_dir, search).map(drop)
+    match search_last_file(log_dir, search)? {
+        true => Err(unknown_writer(log_dir, "its last file is damaged")),
+        false => Ok(()),
+    }
+}
+
+/// The refusal of a member whose files may be older than etcd's.
+pub(crate) fn unknown_writer(log_dir: &Path, why: &str) -> OpenError {
+    let reason = format!("etcd's log cannot tell whether etcd has run: {why}");
+    OpenError::Damaged { path: log_dir.to_owned(), reason, advice: ADVICE }
 }
 
 fn search_last_file(
-    member_dir: &Path,
+    dir: &Path,
     search: impl FnOnce(File) -> io::Result<bool>,
 ) -> Result<bool, OpenError> {
-    let Some(record) = WindowRecord::read(member_dir)? else { return Ok(false) };
-    let dir = member_dir.join(record.log_dir);
     let scan = || {
-        let names = fs::read_dir(&dir)?.map(|entry| Ok(entry?.file_name()));
+        let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name()));
         let names = names.collect::<io::Result<Vec<_>>>()?;
         let logs = names.iter().filter(|name| name.to_str().and_then(parse_log_name).is_some());
         let last = logs.max().ok_or_else(|| io::Error::other("it holds no log file"))?;
         search(File::open(dir.join(last))?)
     };
-    match scan() {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            Err(OpenError::unread("read", &dir, error))
-        }
-        scanned => scanned.map_err(|error| OpenError::Damaged {
-            path: dir.clone(),
-            reason: format!("etcd's log cannot tell whether etcd has run: {error}"),
-            advice: ADVICE,
-        }),
-    }
+    scan().map_err(|error| OpenError::unread("read", dir, error))
 }
 
 /// The length after a frame, with the padding; `None` if these bytes are no frame.

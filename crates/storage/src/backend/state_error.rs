@@ -4,12 +4,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::engine::EngineError;
-use crate::base::error::OpenError;
+use crate::base::error::{ASK_CHECK, OpenError};
 
 /// Why a state cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StateError {
-    /// The contents are damaged. If the log can rebuild the state, it may be set aside.
+    /// The contents are damaged.
     #[error("{reason}")]
     Damaged { path: PathBuf, reason: String },
     /// A newer version of Kelson wrote it and can open it, so it stays in place.
@@ -61,8 +61,5 @@ impl From<StateError> for OpenError {
 }
 
 pub(super) fn damaged(path: &Path, reason: String) -> OpenError {
-    let advice = "remove this member from the cluster, delete its data directory and add it again, \
-                  or restore the directory from a snapshot; if this is a copy of the directory of a \
-                  running member, it is no backup: `etcdctl snapshot save` makes one";
-    OpenError::Damaged { path: path.to_owned(), reason, advice }
+    OpenError::Damaged { path: path.to_owned(), reason, advice: ASK_CHECK }
 }

@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 
 use super::types::Fatal;
 
+/// The advice for damage whose way out depends on the other files of the member.
+pub(crate) const ASK_CHECK: &str = "`kelson check` says what to do";
+
 /// Why a data directory or its state cannot be used. The texts are written for operators.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {

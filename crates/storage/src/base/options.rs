@@ -3,8 +3,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::types::LogId;
-
 /// Settings of the store.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -35,9 +33,6 @@ pub struct Options {
     /// For simulations, which must be deterministic: after each applied entry the store waits until
     /// all its background work is done.
     pub synchronous: bool,
-    /// The last entry purged from the log; index 0 = none. A damaged or missing state is rebuilt
-    /// from the log only if no entry was purged.
-    pub log_purged: LogId,
 }
 
 impl Options {
@@ -56,7 +51,6 @@ impl Options {
             sled_cache_bytes: 16 << 20,
             written_bytes: u64::MAX,
             synchronous: false,
-            log_purged: LogId::default(),
         }
     }
 

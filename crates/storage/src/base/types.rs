@@ -307,11 +307,22 @@ impl AuthRows {
     }
 }
 
+/// Whose rules decide a request that Kelson and etcd apply differently.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Rules {
+    /// Kelson's.
+    #[default]
+    Kelson,
+    /// etcd's, because an etcd has applied the entry, or may do so.
+    Etcd,
+}
+
 /// Everything that one log entry changes, or a part of its rows. An entry becomes durable as a whole or
 /// not at all.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(crate) struct Delta {
     pub(crate) id: LogId,
+    pub(crate) rules: Rules,
     pub(crate) rows: Vec<Row>,
     pub(crate) meta: Vec<MetaChange>,
     /// The hash chain after the entry.

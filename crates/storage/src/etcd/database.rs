@@ -14,6 +14,7 @@ use sha2::Digest as _;
 use super::EtcdFileError;
 use super::bolt::{Bolt, BucketLocation};
 use super::hash::{HashKv, append_row, is_hashed};
+use crate::backend::dir::has_current_member;
 use crate::backend::keys::parse_revision;
 use crate::base::row;
 use crate::base::timeout::Timeout;
@@ -91,6 +92,11 @@ pub(super) struct FileRow<'a> {
     pub(super) passed: f64,
 }
 
+/// Whether a file has the length of a saved snapshot, which no database of a member has.
+pub(super) fn has_digest(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.len() % SECTOR == DIGEST_LEN)
+}
+
 /// Checks the digest at the end of a snapshot file. Reads the whole file.
 ///
 /// # Errors
@@ -122,14 +128,39 @@ impl Database {
     ///
     /// # Errors
     /// The file is not a bbolt file, or the pages of its bucket list are damaged. All other pages
-    /// are only checked when they are read.
+    /// are only checked when they are read. `NotCurrent` for the file of a member that runs Kelson.
     pub fn open(path: &Path) -> Result<Self, EtcdFileError> {
         let file = File::open(path).map_err(|error| EtcdFileError::io("open", path, error))?;
-        Self::read(path, file)
+        let real = path.canonicalize().unwrap_or_default();
+        let member_dir = real.parent().filter(|dir| dir.ends_with("snap")).and_then(Path::parent);
+        let is_kelsons =
+            member_dir.is_some_and(|dir| !matches!(has_current_member(dir), Ok(false)));
+        let not_current = || EtcdFileError::NotCurrent { path: path.to_owned() };
+        if is_kelsons && !has_digest(path) {
+            return Err(not_current());
+        }
+        let database = Self::read(path, file)?;
+        if database.is_stand_in() { Err(not_current()) } else { Ok(database) }
+    }
+
+    /// Whether this is the file that only holds the place of the database within a rollback window.
+    #[must_use]
+    pub fn is_stand_in(&self) -> bool {
+        self.buckets.contains_key(super::stand_in::BUCKET.as_bytes())
+    }
+
+    /// Visits each page that holds a pair.
+    pub(super) fn check_pages(&self) -> Result<(), EtcdFileError> {
+        self.buckets.values().try_for_each(|bucket| self.bolt.for_each(bucket, |_, _| Ok(())))
+    }
+
+    /// Whether it has no row. A damaged one may have some.
+    pub(super) fn is_empty(&self) -> bool {
+        self.pairs("key", |_, _| Err(EtcdFileError::Unanswerable("it has a row"))).is_ok()
     }
 
     /// As [`Database::open`], but locks the file, so that neither etcd nor another Kelson can use it
-    /// while it is open. Waits a second for a process that is about to end.
+    /// while it is open. Waits a second for a process that is about to end. It may be a stand-in.
     ///
     /// # Errors
     /// As above; `InUse` if another process is running on it.

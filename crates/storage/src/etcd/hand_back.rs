@@ -5,9 +5,9 @@
 //! is written there. The logs change places last, so that etcd cannot start on a mixture. A start of
 //! Kelson, or another export, completes a move that was interrupted.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use kelson_api::Message;
@@ -94,7 +94,12 @@ pub(super) fn write_member(
     let HandedBack { identity, term, vote, snapshot, database, entries } = member;
     let snap = part.join("snap");
     let wal = part.join("wal");
-    [part, &snap, &wal].into_iter().try_for_each(make_dir)?;
+    make_dir(part)?;
+    // Without their parents: an interrupted command removes `part`, which must then stay away.
+    for dir in [&snap, &wal] {
+        let made = DirBuilder::new().mode(0o700).create(dir);
+        made.map_err(|error| OpenError::io("create directory", dir, error))?;
+    }
     write_file(&snap.join("db"), database.chunks)?;
     let whole = |bytes: Vec<u8>| std::iter::once(Ok(bytes.into()));
     let (name, file) = snapshot.file();
@@ -113,7 +118,7 @@ pub(super) fn write_member(
     let state = (STATE, HardState { term, vote, commit: snapshot.metadata.index }.encode_to_vec());
     let log = file_of(head.into_iter().chain(entries).chain([state]));
     write_file(&wal.join("0000000000000000-0000000000000000.wal"), whole(log))?;
-    [&snap, &wal].into_iter().try_for_each(|dir| sync_dir(dir))
+    [&snap, &wal, part].into_iter().try_for_each(sync_dir)
 }
 
 fn write_file(
@@ -128,6 +133,11 @@ fn write_file(
         file.write_all(&chunk.map_err(failed)?).map_err(failed)?;
     }
     file.sync_all().map_err(failed)
+}
+
+/// Whether [`finish_hand_back`] has work to do.
+pub(super) fn is_handing_back(data_dir: &Path) -> Result<bool, OpenError> {
+    is_there(&data_dir.join("member").join(PART_DIR).join(MOVING_FILE))
 }
 
 /// Puts prepared files of etcd in place, if there are any. Each step is skipped if an earlier attempt

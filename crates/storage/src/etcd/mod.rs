@@ -8,12 +8,13 @@
 //! - `bolt` reads pages and buckets, `database` and `metadata` what etcd stores in them. `compose`
 //!   writes a snapshot file from rows of several sources.
 //! - `wal` reads the log, whose records are in `record`; `requests` translates its entries into
-//!   commands, and back. `v2_store` reads the members in a Raft snapshot.
+//!   commands, and back. `v2_store` reads the members in a Raft snapshot, and `v2_keys` finds keys of the v2 API.
 //! - `release` says which releases of etcd are known, and `names` makes text of any name of a user or role.
 //! - `import` creates a state of this store from a database, in the directory that `target`
 //!   prepares. `takeover` does this beside the files of an etcd, and later replaces them.
 //!   `outside_log` keeps etcd from a log that is not in the data directory.
 //! - `window` keeps etcd's files current after a takeover, so that etcd can start on them again.
+//!   Meanwhile `snap/db` is a `stand_in`. `presence` finds out what etcd's files mean to a start.
 //! - `export` creates a data directory for a new cluster of etcd. `hand_back` gives a member of a
 //!   running cluster to etcd, with the state as `raft_snapshot` describes it.
 //! - `notes` keeps what a member has to remember about these moves, and `quota` says whether etcd
@@ -33,20 +34,25 @@ mod metadata;
 mod names;
 mod notes;
 mod outside_log;
+mod presence;
 mod quota;
 mod raft_snapshot;
 mod record;
 mod release;
 mod requests;
 pub(crate) mod snapshot;
+mod stand_in;
 mod takeover;
 mod target;
+mod v2_keys;
 mod v2_store;
 mod wal;
 mod window;
 
 use std::io;
 use std::path::{Path, PathBuf};
+
+use crate::base::error::OpenError;
 
 pub use compose::SnapshotWriter;
 pub use database::{Compactions, Database, DatabaseStatus, DigestCheck, check_digest};
@@ -59,6 +65,7 @@ pub(crate) use marker::save as save_marker;
 pub use metadata::{DatabaseMetadata, parse_member};
 pub use notes::Note;
 pub use outside_log::OutsideLog;
+pub use presence::EtcdFiles;
 pub use quota::{OverQuota, QuotaNeed, QuotaRule};
 pub use raft_snapshot::ScratchFile;
 pub use record::{CONF_CHANGE, ConfState, RaftEntry, RaftSnapshot, SnapshotMetadata};
@@ -66,11 +73,12 @@ pub use release::Release;
 pub use requests::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator, TranslateError};
 pub use takeover::Takeover;
 pub use target::{ImportTarget, PART_DIR, is_etcd_dir};
+pub use v2_keys::{V2_KEYS_ADVICE, v2_keys, v2_keys_in};
 pub use v2_store::V2Cluster;
 pub(crate) use v2_store::fuzz as fuzz_snap;
 pub use wal::{EtcdEntry, EtcdLog, read_wal};
 pub use window::{
-    LogChange, RollbackWindow, WindowEnd, close_window, finish_received_snapshot, follow_moved_log,
+    GivenUp, LogChange, RollbackWindow, WindowEnd, WindowFiles, close_window, current_database,
 };
 
 /// Why a file of etcd cannot be used. Nothing was changed.
@@ -143,6 +151,16 @@ pub enum EtcdFileError {
     /// The request cannot be answered from this file.
     #[error("{0}")]
     Unanswerable(&'static str),
+    /// The file is in the place of a database, but its member runs Kelson.
+    #[error(
+        "{} is no backup: its member runs Kelson, which keeps the current data elsewhere; use `etcdctl \
+         snapshot save` on a running member, and `kelson recover` or `kelson export` on a stopped one",
+        path.display()
+    )]
+    NotCurrent {
+        /// The file.
+        path: PathBuf,
+    },
     /// Another process uses the file.
     #[error("{} is in use by another process: stop etcd or Kelson first", path.display())]
     InUse {
@@ -152,6 +170,19 @@ pub enum EtcdFileError {
 }
 
 impl EtcdFileError {
+    /// Fails if the error leaves the contents of the file unknown. Otherwise they are damaged or missing.
+    fn proves_damage(self) -> Result<Self, OpenError> {
+        match self {
+            Self::InUse { path } => Err(OpenError::Locked { path }),
+            Self::Io { doing, path, source }
+                if source.raw_os_error().is_some() && source.kind() != io::ErrorKind::NotFound =>
+            {
+                Err(OpenError::Unread { doing, path, source })
+            }
+            damage => Ok(damage),
+        }
+    }
+
     fn io(doing: &'static str, path: &Path, source: io::Error) -> Self {
         Self::Io { doing, path: path.to_owned(), source }
     }

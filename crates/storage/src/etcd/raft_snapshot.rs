@@ -15,7 +15,7 @@ use super::record::{ConfState, RaftSnapshot, SnapshotMetadata};
 use super::snapshot::{Buckets, SnapshotFile};
 use crate::backend::disk_space;
 use crate::backend::keys::{self, Tables, Tally};
-use crate::base::types::{Fatal, HashChain};
+use crate::base::types::{Fatal, HashChain, LogId};
 use crate::mvcc::maintenance::StoreMaintenance;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::view::StateView;
@@ -41,6 +41,15 @@ impl Reader {
         let snapshot = describe(tables);
         let membership = tables.membership.clone().unwrap_or_default().1;
         Ok((snapshot, membership, SnapshotFile::new(view, &buckets)?))
+    }
+
+    /// As [`Self::raft_snapshot`] without the database, and with the entry of the membership. Blocking.
+    ///
+    /// # Errors
+    /// The store was shut down, or cannot be read.
+    pub fn describe_for_etcd(&self) -> Result<(RaftSnapshot, (LogId, bytes::Bytes)), Fatal> {
+        let tables = StateView::of(&self.state)?.tables;
+        Ok((describe(&tables), tables.membership.unwrap_or_default()))
     }
 }
 

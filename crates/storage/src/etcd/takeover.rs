@@ -12,13 +12,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::hand_back::finish_hand_back;
+use super::hand_back::{finish_hand_back, is_handing_back};
 use super::outside_log::{OutsideLog, log_files, move_back};
-use super::target::{
-    EXPORTED_FILE, ImportTarget, OLD_MEMBER_DIR, PART_DIR, is_etcd_dir, kept, unused,
-};
+use super::target::{EXPORTED_FILE, ImportTarget, OLD_MEMBER_DIR, PART_DIR, is_etcd_dir, unused};
 use super::window::{discard_superseded, inode, open_window};
-use crate::backend::dir::{DataDir, has_etcd_log, is_there, names, replace_file, sync_dir};
+use crate::backend::dir::{DataDir, has_etcd_log, is_there, replace_file, sync_dir};
 use crate::backend::exchange::{exchange, is_fixed};
 use crate::backend::rollback::WindowRecord;
 use crate::base::error::OpenError;
@@ -48,14 +46,33 @@ pub struct Takeover {
 }
 
 impl Takeover {
+    /// A data directory that may have files of etcd.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub fn at(data_dir: &Path) -> Result<Self, OpenError> {
+        Ok(Self { data_dir: data_dir.to_owned(), is_fixed: is_fixed(&data_dir.join("member"))? })
+    }
+
+    /// Whether a move of files to or from etcd was interrupted. [`Self::find`] completes it.
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    pub fn is_moving(&self) -> Result<bool, OpenError> {
+        let part = self.part_dir();
+        Ok(is_handing_back(&self.data_dir)?
+            || is_there(&part.join(MOVING_FILE))?
+            || is_there(&part.join(LOG_FILE))?
+            || self.is_between_renames()?)
+    }
+
     /// Looks for files of etcd in a data directory. First completes a move that was interrupted.
     ///
     /// # Errors
     /// The directory cannot be read, or the interrupted move cannot be completed.
     pub fn find(data_dir: &Path) -> Result<Option<Self>, OpenError> {
         finish_hand_back(data_dir)?;
-        let member = data_dir.join("member");
-        let takeover = Self { data_dir: data_dir.to_owned(), is_fixed: is_fixed(&member)? };
+        let takeover = Self::at(data_dir)?;
         let part = takeover.part_dir();
         if is_there(&part.join(MOVING_FILE))? {
             takeover.move_contents()?;
@@ -82,7 +99,6 @@ impl Takeover {
     /// # Errors
     /// The directory cannot be made, or a process uses it.
     pub fn begin(&self, wal_dir: &Path) -> Result<ImportTarget, OpenError> {
-        discard_superseded(&self.data_dir.join("member"))?;
         let part = self.part_dir();
         let path = part.join(BEGUN_FILE);
         // Another version may make other rows of the same files.
@@ -164,22 +180,12 @@ impl Takeover {
         Ok(own)
     }
 
-    /// What proves that a directory without a member has had one: the files from before a takeover,
-    /// or a log of etcd.
+    /// Removes the files of an earlier Kelson beside etcd's. Call this once the new member is complete.
     ///
     /// # Errors
-    /// A directory cannot be read.
-    pub fn remains(
-        data_dir: &Path,
-        outside: Option<&OutsideLog>,
-    ) -> Result<Option<PathBuf>, OpenError> {
-        if !names(&data_dir.join("member"))?.is_empty() {
-            return Ok(None);
-        }
-        match outside {
-            Some(outside) if outside.is_in_use()? => Ok(Some(outside.dir().to_owned())),
-            _ => Ok(kept(data_dir)?.into_iter().min()),
-        }
+    /// A file cannot be removed.
+    pub fn discard_superseded(&self) -> Result<(), OpenError> {
+        discard_superseded(&self.data_dir.join("member"))
     }
 
     /// Moves etcd's log aside within its own directory. Call this right before `put_in_place`. If the

@@ -14,7 +14,7 @@ use super::EtcdFileError;
 use super::database::COUNT_MAX;
 use super::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE};
 use super::record::{EtcdRecord, HardState, Metadata, RaftEntry, SnapshotMark, file_of};
-use super::requests::{EtcdPayload, RequestTranslator, entries_of};
+use super::requests::{EtcdPayload, RequestTranslator, V2Write, entries_of};
 use crate::backend::dir::Identity;
 use crate::backend::rollback::parse_log_name;
 use crate::base::types::LogId;
@@ -56,6 +56,8 @@ pub struct EtcdLog {
     /// The entries up to the position that concern the members or the cluster version, as far back
     /// as the log has no gap. They have no `original`.
     pub applied_to_cluster: Vec<EtcdEntry>,
+    /// The writes of clients of the v2 API, each after the index of its entry.
+    pub(super) v2_writes: Vec<(u64, V2Write)>,
 }
 
 /// One entry.
@@ -84,13 +86,26 @@ pub(super) fn read(
     position: u64,
     translator: RequestTranslator,
 ) -> Result<EtcdLog, EtcdFileError> {
+    read_files(dir, position, translator)?.finish(dir)
+}
+
+/// Reads a log without its database, so it has no entries.
+pub(super) fn read_alone(dir: &Path) -> Result<EtcdLog, EtcdFileError> {
+    Ok(read_files(dir, COUNT_MAX, RequestTranslator::default())?.log)
+}
+
+fn read_files(
+    dir: &Path,
+    position: u64,
+    translator: RequestTranslator,
+) -> Result<EtcdLogReader, EtcdFileError> {
     let files = files(dir)?;
     let mut reader = EtcdLogReader { position, translator, ..EtcdLogReader::default() };
     let last = files.len() - 1;
     for (index, (_, path)) in files.into_iter().enumerate() {
         reader.file(&path, index == last)?;
     }
-    reader.finish(dir)
+    Ok(reader)
 }
 
 /// The member whose log is in a directory. Reads only its beginning.
@@ -130,6 +145,21 @@ pub(super) struct LogEnd {
 /// Reads the last file of the log in a directory.
 pub(super) fn end(dir: &Path) -> Result<LogEnd, EtcdFileError> {
     let (sequence, path) = files(dir)?.pop_last().expect("a log has a file");
+    end_of(sequence, path)
+}
+
+/// The index of the snapshot from which etcd would start; 0 = the log has none.
+pub(super) fn newest_snapshot(dir: &Path) -> Result<u64, EtcdFileError> {
+    for (sequence, path) in files(dir)?.into_iter().rev() {
+        let index = end_of(sequence, path)?.snapshot;
+        if index > 0 {
+            return Ok(index);
+        }
+    }
+    Ok(0)
+}
+
+fn end_of(sequence: u64, path: PathBuf) -> Result<LogEnd, EtcdFileError> {
     let file = File::open(&path).map_err(|error| EtcdFileError::io("open", &path, error))?;
     let len = file.metadata().map_err(|error| EtcdFileError::io("read", &path, error))?.len();
     let mut input = BufReader::with_capacity(1 << 18, file);
@@ -364,6 +394,9 @@ impl EtcdLogReader {
         if id.index == self.position {
             self.log.at_position = Some(id);
         }
+        let writes = &mut self.log.v2_writes;
+        writes.truncate(writes.partition_point(|(index, _)| *index < id.index));
+        writes.extend(V2Write::of(&entry).map(|write| (id.index, write)));
         let untranslated = |source| {
             let path = path.to_owned();
             let index = id.index;

@@ -10,8 +10,6 @@ use std::collections::binary_heap::PeekMut;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::auth::Auth;
 use super::entry::IndexEntry;
 use super::index::Index;
@@ -188,10 +186,6 @@ impl LoadedState {
         self.applied
     }
 
-    pub(crate) fn membership(&self) -> Option<(LogId, Bytes)> {
-        self.cluster.membership.clone()
-    }
-
     /// The store revision.
     pub(crate) fn revision(&self) -> i64 {
         self.revision
@@ -235,6 +229,11 @@ impl Loader {
             newest_revision: 0,
             has_leases: false,
         }
+    }
+
+    /// The revision of the newest row so far; 0 = there is none.
+    pub(crate) fn newest_revision(&self) -> i64 {
+        self.newest_revision
     }
 
     /// Adds the next run. Runs must come in revision order.

@@ -32,7 +32,7 @@ use crate::base::failpoint;
 use crate::base::options::Options;
 use crate::base::times::StateTimes;
 use crate::base::types::{
-    Delta, Fatal, HashChain, LogId, MetaChange, Outcome, Position, RevisionKey, etcd_mark,
+    Delta, Fatal, HashChain, LogId, MetaChange, Outcome, Position, RevisionKey, Rules, etcd_mark,
 };
 
 /// Memory of a delta without its rows. Unit: bytes.
@@ -90,7 +90,7 @@ impl Store {
     /// # Errors
     /// This member cannot continue; the caller ends the process.
     pub fn apply(&mut self, id: LogId, commands: &[Command]) -> Result<Vec<Outcome>, Fatal> {
-        self.apply_for(id, commands, |_| true)
+        self.apply_for(id, commands, Rules::Kelson, |_| true)
     }
 
     /// As [`Store::apply`], but the replies have keys only for the commands that somebody waits for. Those
@@ -102,9 +102,10 @@ impl Store {
         &mut self,
         id: LogId,
         commands: &[Command],
+        rules: Rules,
         is_awaited: impl Fn(&Command) -> bool,
     ) -> Result<Vec<Outcome>, Fatal> {
-        let mut delta = self.begin(id)?;
+        let mut delta = Delta { rules, ..self.begin(id)? };
         let mut outcomes = Vec::with_capacity(commands.len());
         // The time is only for metrics: no reply and no row depends on it.
         let mut start = Instant::now();

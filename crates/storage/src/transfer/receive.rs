@@ -3,7 +3,7 @@
 //! installed, it is removed when it is dropped, or at the next start.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -17,6 +17,7 @@ use super::wire::{
 };
 use crate::backend::copy::DatabaseCopy;
 use crate::backend::disk_space;
+use crate::backend::engine::watchdog::Watchdog;
 use crate::backend::engine::{Backend, CompressedRow, CompressedRows, EngineError, Pair};
 use crate::backend::generation::{self, GenerationClaim, StateDir};
 use crate::backend::keys::{self, Tables, Tally};
@@ -69,7 +70,11 @@ impl GenerationDraft {
         let dir = dir()?;
         let path = dir.clone();
         let cache_bytes = state_dir.cache_bytes;
-        let open: OpenDatabase = Box::new(move || Database::open(&path, cache_bytes));
+        let watchdog = Watchdog::of_disk(&state_dir.path)
+            .map_err(|error| TransferError::Storage(format!("start a thread: {error}")))?;
+        let open: OpenDatabase = Box::new(move || {
+            Ok(watchdog.wrap(watchdog.watch("open", || Database::open(&path, cache_bytes))?))
+        });
         Ok(Self {
             copy: DatabaseCopy::begin(open, written_bytes.min(cache_bytes * WRITTEN_CACHES))?,
             state_dir: state_dir.clone(),
@@ -128,14 +133,23 @@ fn demand_room(state_dir: &StateDir, was_refused: &AtomicBool) -> Result<(), Tra
     if has_room { Ok(()) } else { Err(TransferError::NoSpace) }
 }
 
+/// Frees the space of the files below `dir`, also of those that a failed database keeps open.
+fn empty_files(dir: &Path) {
+    for path in fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        match fs::File::options().write(true).open(&path) {
+            Ok(file) => drop(file.set_len(0)),
+            Err(_) => empty_files(&path),
+        }
+    }
+}
+
 impl Drop for GenerationDraft {
     fn drop(&mut self) {
         if self.is_kept {
             return;
         }
-        // The files are removed, so an error does not matter.
-        let _unwritten = self.copy.close();
-
+        self.copy.discard();
+        empty_files(&self.dir);
         if let Err(error) = fs::remove_dir_all(&self.dir) {
             // The next start removes it.
             tracing::warn!(path = %self.dir.display(), %error, "cannot remove a part of a state");

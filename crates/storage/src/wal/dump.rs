@@ -11,9 +11,9 @@ use bytes::Bytes;
 use crate::base::types::LogId;
 
 use super::disk::{Disk, RealDisk};
-use super::record::{RecordType, decode, record_bytes};
+use super::record::{ALIGN, ChecksumSeed, Record, RecordType, decode, record_bytes};
 use super::recovery::{LoadedSegment, load_any, segment_numbers};
-use super::segment::{SEGMENT_HEADER, segment_path};
+use super::segment::{SEGMENT_HEADER, parse_segment_name, segment_path};
 use super::{Entry, LogError, LogOptions};
 
 /// One record of a log.
@@ -108,23 +108,52 @@ fn print_records(
             return Err(LogError::corrupt(&loaded.path, end.position, reason));
         };
         end.closed = record_type == RecordType::Close;
-        let payload = || Bytes::copy_from_slice(record.payload);
-        let shown = match record_type {
-            RecordType::Entry => Some(DumpedRecord::Entry(Entry {
-                id: record.id,
-                kind: record.kind,
-                payload: payload(),
-            })),
-            RecordType::Vote => Some(DumpedRecord::Vote(payload())),
-            RecordType::TruncateAfter => Some(DumpedRecord::TruncatedAfter(record.id.index)),
-            RecordType::Purge => Some(DumpedRecord::Purged(record.id)),
-            RecordType::Committed => Some(DumpedRecord::Committed(record.id)),
-            RecordType::Close => None,
-        };
-        if let Some(shown) = shown {
-            each(shown);
-        }
+        shown(&record).into_iter().for_each(&mut *each);
         end.position += record_bytes(record.payload.len());
     }
     Ok(end)
+}
+
+fn shown(record: &Record<'_>) -> Option<DumpedRecord> {
+    let payload = || Bytes::copy_from_slice(record.payload);
+    Some(match RecordType::from_byte(record.type_byte)? {
+        RecordType::Entry => {
+            DumpedRecord::Entry(Entry { id: record.id, kind: record.kind, payload: payload() })
+        }
+        RecordType::Vote => DumpedRecord::Vote(payload()),
+        RecordType::TruncateAfter => DumpedRecord::TruncatedAfter(record.id.index),
+        RecordType::Purge => DumpedRecord::Purged(record.id),
+        RecordType::Committed => DumpedRecord::Committed(record.id),
+        RecordType::Close => return None,
+    })
+}
+
+/// As [`dump`] for a damaged log: passes over missing segments, damaged headers and bad records.
+///
+/// # Errors
+/// The system cannot read a file.
+pub fn dump_readable(
+    options: &LogOptions,
+    each: &mut dyn FnMut(DumpedRecord),
+) -> Result<(), LogError> {
+    let dir = options.dir.as_path();
+    let names = match RealDisk.list(dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        listed => listed.map_err(|error| LogError::io("list", dir, error))?,
+    };
+    let mut sequences = Vec::from_iter(names.iter().filter_map(|name| parse_segment_name(name)));
+    sequences.sort_unstable();
+    for sequence in sequences {
+        let path = segment_path(dir, sequence);
+        let bytes = std::fs::read(&path).map_err(|error| LogError::io("read", &path, error))?;
+        // A checksum covers the segment and the position, so no other bytes pass for a record.
+        let seed = ChecksumSeed::new(sequence, &options.identity);
+        let mut position = SEGMENT_HEADER;
+        while position < bytes.len() {
+            let record = decode(&bytes[position..], position, seed);
+            record.iter().filter_map(shown).for_each(&mut *each);
+            position += record.map_or(ALIGN, |record| record_bytes(record.payload.len()));
+        }
+    }
+    Ok(())
 }

@@ -23,8 +23,8 @@ pub enum LogError {
     },
     /// Bytes that were durable have changed.
     #[error(
-        "log segment {} is damaged at byte {offset}: {reason}; acknowledged entries may be lost, \
-         so this member must not go on: {REPLACE}", file.display()
+        "log segment {} is damaged at byte {offset}: {reason}; acknowledged entries may be lost",
+        file.display()
     )]
     Corrupt {
         /// The damaged file.
@@ -36,8 +36,8 @@ pub enum LogError {
     },
     /// A segment is missing, and its entries are needed.
     #[error(
-        "log segment {} is missing (damage at its byte 0); acknowledged entries may be lost, so \
-         this member must not go on: {REPLACE}", file.display()
+        "log segment {} is missing (damage at its byte 0); acknowledged entries may be lost",
+        file.display()
     )]
     Missing {
         /// The file that should exist.
@@ -46,7 +46,7 @@ pub enum LogError {
     /// The log has entries but no vote, so the member could vote twice in one term.
     #[error(
         "log without a vote in {} (no vote record from byte 0 of its segments): this member could \
-         vote twice in one term, so it must not go on: {REPLACE}", dir.display()
+         vote twice in one term", dir.display()
     )]
     NoVote {
         /// The log's directory.
@@ -113,12 +113,20 @@ pub enum LogError {
     Closed,
 }
 
-/// Advice to the operator of a member with a damaged log.
-const REPLACE: &str = "replace this member (remove the member from the cluster, delete its data \
-     directory, add it again as a new member), or restore the cluster from a backup; if this is a copy of \
-     the directory of a running member, it is no backup: `etcdctl snapshot save` makes one";
-
 impl LogError {
+    /// Whether the contents of the log are proven wrong. Its directory has only Kelson's files, so a
+    /// segment with a foreign header has been damaged.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Self::Corrupt { .. }
+                | Self::Missing { .. }
+                | Self::NoVote { .. }
+                | Self::Foreign { .. }
+        )
+    }
+
     pub(super) fn io(action: &'static str, path: &Path, source: io::Error) -> LogError {
         LogError::Io { action, path: path.to_owned(), source }
     }

@@ -11,7 +11,7 @@
 //! - `memory` holds the newest entries and the file positions of all others.
 //! - `writer` owns the active segment, and `spare` prepares the next one.
 //! - `copy` syncs a second log beside this one.
-//! - `recovery` reads all segments when the log is opened.
+//! - `recovery` reads all segments when the log is opened, and `found` is the log in between.
 //! - `record` and `segment` encode and decode the format of docs/internals/STORAGE_FORMAT.md.
 //! - `dump` prints the records for people and tools.
 //! - `disk` is the trait that tests replace, and `sim` is an in-memory disk that can lose power.
@@ -27,6 +27,7 @@ mod disk;
 mod dump;
 mod durable;
 mod error;
+mod found;
 mod fuzz;
 mod memory;
 mod options;
@@ -37,7 +38,6 @@ mod segment;
 mod sim;
 mod spare;
 mod stats;
-mod verify;
 mod writer;
 
 use std::sync::mpsc::{Sender, channel};
@@ -49,14 +49,14 @@ use parking_lot::Mutex;
 
 pub use copy::LogCopy;
 pub use disk::{Disk, LogFile, RealDisk};
-pub use dump::{DumpedRecord, dump};
+pub use dump::{DumpedRecord, dump, dump_readable};
 pub use durable::{DurableIndex, DurableIndexPublisher};
 pub use error::LogError;
+pub use found::{FoundLog, LogSummary, verify};
 pub use fuzz::fuzz_segment;
 pub use options::LogOptions;
 pub use sim::{Crash, DiskCall, Faults, SimDisk};
 pub use stats::LogStats;
-pub use verify::{LogSummary, verify};
 
 use crate::base::times::DurationHistogram;
 use crate::base::types::LogId;
@@ -133,8 +133,16 @@ impl Log {
 
     /// Like [`Log::open`], but on another [`Disk`], for fault injection and simulation.
     pub fn open_on(options: LogOptions, disk: Arc<dyn Disk>) -> Result<OpenedLog, LogError> {
-        options.validate()?;
-        let recovered = recovery::recover(disk.as_ref(), &options)?;
+        Log::resume(FoundLog::read(options, disk)?)
+    }
+
+    /// Opens a log that was read before, and creates it if there is none.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub fn resume(found: FoundLog) -> Result<OpenedLog, LogError> {
+        let FoundLog { options, disk, accepted } = found;
+        let recovered = recovery::resume(disk.as_ref(), &options, accepted)?;
         let spares =
             Spares::new(Arc::clone(&disk), options.dir.clone(), options.usual_segment_bytes());
         for path in recovered.spares {

@@ -80,7 +80,7 @@ impl Log {
     }
 }
 
-fn read_run(run: &FileRun) -> Result<Vec<Entry>, LogError> {
+pub(super) fn read_run(run: &FileRun) -> Result<Vec<Entry>, LogError> {
     let (Some(first), Some(last)) = (run.locations.first(), run.locations.last()) else {
         return Ok(Vec::new());
     };

@@ -7,6 +7,7 @@
 //! accepted.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -41,26 +42,34 @@ pub(super) struct RecoveredLog {
     pub(super) spares: Vec<PathBuf>,
 }
 
-/// Opens the directory of the log. Creates the directory and the first segment if they are missing.
-pub(super) fn recover(disk: &dyn Disk, options: &LogOptions) -> Result<RecoveredLog, LogError> {
+/// A log whose segments were all read and accepted. No byte has changed yet.
+pub(super) struct AcceptedLog {
+    pub(super) log: RecoveredLog,
+    /// The offset and the bytes of the last write, which may not be durable.
+    last_write: (usize, Vec<u8>),
+    /// The chunks after the last record that have bytes of an unfinished write.
+    torn: Vec<Range<usize>>,
+    has_unfinished: bool,
+}
+
+/// Reads the directory of the log, and changes nothing. Returns `None` if there is no log.
+pub(super) fn accept(
+    disk: &dyn Disk,
+    options: &LogOptions,
+) -> Result<Option<AcceptedLog>, LogError> {
     let dir = options.dir.as_path();
-    disk.create_dir(dir).map_err(|error| LogError::io("create", dir, error))?;
-    let names = disk.list(dir).map_err(|error| LogError::io("list", dir, error))?;
+    let names = match disk.list(dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        listed => listed.map_err(|error| LogError::io("list", dir, error))?,
+    };
     let sequences = segment_numbers(dir, &names)?;
     let spares = (0..=SPARES_MAX).map(spare_name).filter(|name| names.contains(name));
     let spares: Vec<PathBuf> = spares.map(|name| dir.join(name)).collect();
-    let mut replay = Replay::default();
     let Some(&newest_sequence) = sequences.last() else {
-        if !spares.is_empty() {
-            return Err(LogError::Missing { file: segment_path(dir, 1) });
-        }
-        let active = create_first(options, disk)
-            .map_err(|error| LogError::io("create a segment in", dir, error))?;
-        let path = segment_path(dir, active.header.sequence);
-        let segment = Segment::new(path, Arc::clone(&active.file), &active.header);
-        replay.segments.push_back(segment);
-        return Ok(replay.into_recovered(active, spares));
+        let missing = LogError::Missing { file: segment_path(dir, 1) };
+        return if spares.is_empty() { Ok(None) } else { Err(missing) };
     };
+    let mut replay = Replay::default();
     let mut read = |sequence| {
         let loaded = load(disk, options, sequence)?;
         replay.begin(&loaded, sequence == sequences[0])?;
@@ -70,18 +79,41 @@ pub(super) fn recover(disk: &dyn Disk, options: &LogOptions) -> Result<Recovered
     (sequences[0]..newest_sequence).try_for_each(|sequence| read(sequence).map(drop))?;
     let (loaded, end) = read(newest_sequence)?;
     replay.check(dir, sequences[0])?;
-    make_durable(disk, options, &loaded, &end, &replay.segments)?;
-    if names.iter().any(|name| name == UNFINISHED_NAME) {
-        let path = dir.join(UNFINISHED_NAME);
-        disk.remove(&path).map_err(|error| LogError::io("remove", &path, error))?;
-    }
+    let last_write = (end.last_write, loaded.bytes[end.last_write..end.position].to_vec());
+    let torn = if end.torn { written_after(&loaded.bytes, end.position) } else { Vec::new() };
     let active = ActiveSegment {
         file: loaded.file,
         header: loaded.header,
         position: end.position as u64,
         ends_with_close: end.closed,
     };
-    Ok(replay.into_recovered(active, spares))
+    let has_unfinished = names.iter().any(|name| name == UNFINISHED_NAME);
+    let log = replay.into_recovered(active, spares);
+    Ok(Some(AcceptedLog { log, last_write, torn, has_unfinished }))
+}
+
+/// Prepares an accepted log for writing. Without one, creates the directory and the first segment.
+pub(super) fn resume(
+    disk: &dyn Disk,
+    options: &LogOptions,
+    accepted: Option<AcceptedLog>,
+) -> Result<RecoveredLog, LogError> {
+    let dir = options.dir.as_path();
+    disk.create_dir(dir).map_err(|error| LogError::io("create", dir, error))?;
+    let Some(accepted) = accepted else {
+        let active = create_first(options, disk)
+            .map_err(|error| LogError::io("create a segment in", dir, error))?;
+        let path = segment_path(dir, active.header.sequence);
+        let mut replay = Replay::default();
+        replay.segments.push_back(Segment::new(path, Arc::clone(&active.file), &active.header));
+        return Ok(replay.into_recovered(active, Vec::new()));
+    };
+    make_durable(disk, options, &accepted)?;
+    if accepted.has_unfinished {
+        let path = dir.join(UNFINISHED_NAME);
+        disk.remove(&path).map_err(|error| LogError::io("remove", &path, error))?;
+    }
+    Ok(accepted.log)
 }
 
 /// Returns the numbers of all segments in order. Refuses a gap and `.wal` files with other names.
@@ -216,45 +248,44 @@ fn find_record(bytes: &[u8], position: usize, seed: ChecksumSeed) -> Option<(usi
 fn make_durable(
     disk: &dyn Disk,
     options: &LogOptions,
-    loaded: &LoadedSegment,
-    end: &SegmentEnd,
-    segments: &VecDeque<Segment>,
+    accepted: &AcceptedLog,
 ) -> Result<(), LogError> {
-    let failed = |error| LogError::io("make durable", &loaded.path, error);
-    let wiped = end.torn && wipe(loaded, end.position)?;
+    let AcceptedLog { log, last_write: (offset, bytes), torn, .. } = accepted;
+    let path = segment_path(&options.dir, log.active.header.sequence);
+    let failed = |error| LogError::io("make durable", &path, error);
+    wipe(&log.active, &path, torn)?;
     if options.fsync {
-        let last = &loaded.bytes[end.last_write..end.position];
-        write_all(loaded.file.as_ref(), last, end.last_write as u64).map_err(failed)?;
-        for segment in segments {
+        write_all(log.active.file.as_ref(), bytes, *offset as u64).map_err(failed)?;
+        for segment in &log.segments {
             let synced = segment.file.sync_data();
             synced.map_err(|error| LogError::io("make durable", &segment.path, error))?;
         }
-    } else if wiped {
-        loaded.file.sync_data().map_err(failed)?;
+    } else if !torn.is_empty() {
+        log.active.file.sync_data().map_err(failed)?;
     }
     disk.sync_dir(&options.dir).map_err(|error| LogError::io("sync", &options.dir, error))
 }
 
-/// Zeroes everything from `position` to the end of the segment. Returns whether anything had to
-/// change.
-///
-/// Otherwise complete records of the unfinished write could follow new, shorter records, and the
-/// next recovery would accept them.
-fn wipe(loaded: &LoadedSegment, position: usize) -> Result<bool, LogError> {
+/// The chunks from `position` on that are not zero.
+fn written_after(bytes: &[u8], position: usize) -> Vec<Range<usize>> {
+    let starts = (position..bytes.len()).step_by(WIPE_STEP_BYTES);
+    let chunks = starts.map(|start| start..bytes.len().min(start + WIPE_STEP_BYTES));
+    chunks.filter(|chunk| bytes[chunk.clone()].iter().any(|&byte| byte != 0)).collect()
+}
+
+/// Zeroes what an unfinished write has left. Otherwise complete records of it could follow new,
+/// shorter records, and the next recovery would accept them.
+fn wipe(active: &ActiveSegment, path: &Path, torn: &[Range<usize>]) -> Result<(), LogError> {
     let zeros = vec![0; WIPE_STEP_BYTES];
-    let failed = |error| LogError::io("cut the torn tail of", &loaded.path, error);
-    let mut wiped = false;
-    for (step, chunk) in loaded.bytes[position..].chunks(WIPE_STEP_BYTES).enumerate() {
-        if chunk.iter().any(|&byte| byte != 0) {
-            let offset = (position + step * WIPE_STEP_BYTES) as u64;
-            write_all(loaded.file.as_ref(), &zeros[..chunk.len()], offset).map_err(failed)?;
-            wiped = true;
-        }
+    for chunk in torn {
+        write_all(active.file.as_ref(), &zeros[..chunk.len()], chunk.start as u64)
+            .map_err(|error| LogError::io("cut the torn tail of", path, error))?;
     }
-    if wiped {
-        tracing::info!(file = %loaded.path.display(), position, "cleared what followed the last log record");
+    if !torn.is_empty() {
+        let position = active.position;
+        tracing::info!(file = %path.display(), position, "cleared what followed the last log record");
     }
-    Ok(wiped)
+    Ok(())
 }
 
 /// The state of the log after the records that have been read so far.

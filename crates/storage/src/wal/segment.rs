@@ -59,7 +59,9 @@ impl SegmentHeader {
             return Err(LogError::corrupt(path, bytes.len(), "the segment header is cut off"));
         };
         let version = u32_at(bytes, 8);
-        if version != VERSION {
+        // If the checksum fits today's version, a bit of that number has flipped.
+        let as_today = [&bytes[..8], &VERSION.to_le_bytes()[..], &bytes[12..60]].concat();
+        if version != VERSION && u32_at(bytes, 60) != crc32c::crc32c(&as_today) {
             return Err(LogError::NewerVersion { file: path.to_owned(), version });
         }
         if u32_at(bytes, 60) != crc32c::crc32c(&bytes[0..60]) {

@@ -7,17 +7,17 @@ use std::path::Path;
 use std::process::Command;
 
 use kelson_storage::log::DurableIndex;
-use kelson_storage::{LogId, Options, StoreMaintenance};
+use kelson_storage::{Options, StoreMaintenance};
 
 use crate::nightly::state_values::value_files;
 use crate::state_samples::extract;
-use crate::support::{Fixture, put_op};
+use crate::support::{self, Fixture, put_op};
 
 #[test]
 fn values_with_and_without_a_checksum_are_sent_compressed() {
     for name in ["dictionary", "checksums"] {
         let dir = extract(name);
-        let applied = kelson_storage::offline::examine(dir.path()).unwrap().unwrap().applied;
+        let applied = support::applied_in(dir.path());
         let fixture = Fixture::at(dir.path(), applied.index);
         let mut other = Fixture::new();
         let mut sender = fixture.reader.transfer().unwrap();
@@ -38,7 +38,7 @@ fn a_damaged_value_is_not_sent() {
     const DIR: &str = "KELSON_TEST_DIR";
     const AT: &str = "KELSON_TEST_AT";
     if let (Some(dir), Ok(from_end)) = (std::env::var_os(DIR), std::env::var(AT)) {
-        let options = Options { log_purged: LogId { term: 1, index: 1 }, ..Options::new(&dir) };
+        let options = Options::new(&dir);
         let (_store, reader) =
             kelson_storage::open(&options, DurableIndex::manual(u64::MAX).0).unwrap();
         let path = value_files(Path::new(&dir)).pop().unwrap();

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use bytes::{Buf, Bytes};
 use kelson_storage::log::DurableIndex;
-use kelson_storage::{LogId, Options, StoreMaintenance};
+use kelson_storage::{Options, StoreMaintenance};
 use tempfile::TempDir;
 
 use crate::nightly::state_values::value_files;
@@ -32,7 +32,7 @@ pub(crate) fn extract(name: &str) -> TempDir {
 
 /// Opens a sample, which has value files afterwards.
 fn check(dir: &Path, what: &str) -> Fixture {
-    let applied = kelson_storage::offline::examine(dir).unwrap().unwrap().applied;
+    let applied = support::applied_in(dir);
     let fixture = Fixture::at(dir, applied.index);
     assert_eq!(fixture.reader.hash_kv(14).unwrap().hash, HASH, "{what}");
     assert_eq!(value_files(dir).len(), 1, "{what}");
@@ -52,7 +52,7 @@ fn states_of_each_format_open_with_the_hash_that_their_writer_had() {
 #[test]
 fn values_that_were_compressed_with_a_dictionary_come_back() {
     let dir = extract("dictionary");
-    let applied = kelson_storage::offline::examine(dir.path()).unwrap().unwrap().applied;
+    let applied = support::applied_in(dir.path());
     let fixture = Fixture::at(dir.path(), applied.index);
     assert_eq!(fixture.reader.hash_kv(0).unwrap().hash, 1_097_811_638);
     let numbers: Vec<_> = (739..=1539).map(|number| number.to_string()).collect();
@@ -79,8 +79,7 @@ mod nightly {
     fn a_conversion_that_is_killed_at_any_sync_or_removal_loses_nothing() {
         const DIR: &str = "KELSON_TEST_DIR";
         if let Some(dir) = std::env::var_os(DIR) {
-            // Without its log, a state cannot be rebuilt.
-            let options = Options { log_purged: LogId { term: 1, index: 1 }, ..Options::new(dir) };
+            let options = Options::new(dir);
             let (store, _) =
                 kelson_storage::open(&options, DurableIndex::manual(u64::MAX).0).unwrap();
             return store.shutdown();

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use kelson_testkit::cluster::{CALM, Cluster, followers_of};
 use kelson_testkit::eventually;
+use kelson_testkit::http::http_ok;
 use kelson_tests::tools::{Said, copy_dir, kelson};
 use kelson_tests::{run, start};
 
@@ -316,7 +317,10 @@ fn a_member_heals_after_each_lost_volume_even_if_it_starts_first() {
         wipe(&mut cluster, 2);
         others.iter().for_each(|member| cluster.stop(*member));
         cluster.spawn(2);
-        eventually("it has its files", || cluster.data_dir(2).join("member/snap/db").exists());
+        if !others.is_empty() {
+            cluster.wait_for_log(2, "this member has no data, and waits");
+            fs::write(cluster.log_path(2), "").expect("emptied");
+        }
         others.iter().for_each(|member| cluster.spawn(*member));
         eventually("it is healed", || {
             if cluster.ended(2).is_some() {
@@ -327,6 +331,36 @@ fn a_member_heals_after_each_lost_volume_even_if_it_starts_first() {
                 == "key\n1\n"
         });
     }
+}
+
+#[test]
+fn with_auto_heal_an_emptied_majority_founds_no_cluster() {
+    let mut cluster = start::cluster(3, &["--auto-heal"]);
+    ctl(&cluster, 0, "put key 1");
+    cluster.stop(0);
+    [1, 2].into_iter().for_each(|member| wipe(&mut cluster, member));
+    [1, 2].into_iter().for_each(|member| cluster.spawn(member));
+    for member in [1, 2] {
+        cluster.wait_for_log(member, "they found a cluster only if none has data");
+        assert!(http_ok(cluster.client_port(member), "/livez"));
+        assert!(!cluster.data_dir(member).join("member").exists());
+    }
+    // Now none has any.
+    wipe(&mut cluster, 0);
+    cluster.spawn(0);
+    assert_eq!(ctl(&cluster, 1, "get key"), "");
+}
+
+#[test]
+fn with_auto_heal_a_new_member_waits_until_it_is_added_and_then_joins() {
+    let mut cluster = start::cluster(1, &["--auto-heal"]);
+    ctl(&cluster, 0, "put key 1");
+    let new = cluster.reserve();
+    cluster.spawn_finding(new, &[format!("--initial-cluster={}", cluster.initial_cluster())]);
+    let advice = format!("member add m1 --peer-urls={}", cluster.peer_url(new));
+    cluster.wait_for_log(new, &advice);
+    ctl(&cluster, 0, &advice);
+    assert_eq!(ctl(&cluster, new, "get key"), "key\n1\n");
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! A member whose state is damaged gets another member's, without a command and without a supervisor.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,6 +17,8 @@ use kelson_tests::tools::kelson;
 use kelson_tests::{run, start, tools};
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
+
+use super::admission::ctl;
 
 #[derive(Clone, Copy, Debug)]
 enum Harm {
@@ -225,6 +229,12 @@ fn two_damaged_members_wait_for_the_third_and_serve_nothing_meanwhile() {
             tokio::time::timeout(Duration::from_millis(500), kv.range(read)).await
         });
         assert!(!matches!(answer, Ok(Ok(_))), "{answer:?}");
+        assert!(http_ok(cluster.client_port(member), "/livez"));
+        // A client takes a connection for ready when the first frame arrives.
+        let mut client =
+            TcpStream::connect(("127.0.0.1", cluster.client_port(member))).expect("connects");
+        client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("writes");
+        assert_eq!(client.read(&mut [0]).ok(), Some(0));
     }
     assert!(set_aside(&cluster, 2).is_empty() && state(&cluster, 2).join("CURRENT").exists());
     cluster.spawn(0);
@@ -269,8 +279,143 @@ fn a_member_that_is_damaged_again_and_again_refuses() {
     harm(&cluster, 2, "/CURRENT", Harm::Cut);
     cluster.spawn(2);
     cluster.expect_exit(2, 1);
-    assert!(cluster.log(2).contains("damaged 3 times before"));
+    assert!(cluster.log(2).contains("no state is fetched after 3 damaged ones"));
     set_aside(&cluster, 2).iter().for_each(|aside| fs::remove_dir_all(aside).expect("as advised"));
     cluster.spawn(2);
     assert_equal(&cluster, 2, "it is repaired");
+}
+
+#[test]
+fn a_restart_for_damage_keeps_the_name_and_forces_no_new_cluster() {
+    let mut cluster = start::cluster(1, &["--backend-batch-interval=100ms"]);
+    cluster.stop(0);
+    let link = cluster.dir().join("etcd");
+    std::os::unix::fs::symlink(kelson_tests::binaries::kelson_binary(), &link).expect("links");
+    cluster.members[0].binary = link;
+    cluster.spawn_with(0, &["--force-new-cluster".to_owned()]);
+    let new = cluster.reserve();
+    ctl(&cluster, 0, &format!("member add m1 --learner --peer-urls={}", cluster.peer_url(new)));
+    put_values(&cluster);
+    eventually("it has written them", || tools::bytes_below(&state(&cluster, 0)) > 40_000);
+    eventually("it has met the damage", || {
+        if !paths(&state(&cluster, 0))
+            .iter()
+            .any(|path| path.to_string_lossy().contains("/values/"))
+        {
+            return false;
+        }
+        harm(&cluster, 0, "/values/", Harm::Flip);
+        kelson(["endpoint", "hashkv", "--endpoints", &cluster.endpoint(0)]).code != Some(0)
+    });
+    eventually("it has set its state aside", || !set_aside(&cluster, 0).is_empty());
+    assert_eq!(ctl(&cluster, 0, "member list").lines().count(), 2);
+    let name = fs::read_to_string(format!("/proc/{}/comm", cluster.pid(0).expect("it runs")));
+    assert_eq!(name.expect("reads"), "etcd\n");
+}
+
+fn put_values(cluster: &Cluster) {
+    for number in 0..20 {
+        let put = request::put(format!("value/{number}"), request::random_value(number, 2000));
+        run(async { kelson_tests::calls::put(&cluster.channel(0), put).await });
+    }
+}
+
+#[test]
+fn a_lost_log_is_not_hidden_by_a_damaged_state() {
+    let (mut cluster, mut ledger) = with_data();
+    cluster.stop(2);
+    let log = cluster.data_dir(2).join("member/wal");
+    let earlier = cluster.dir().join("earlier");
+    tools::copy_dir(&log, &earlier);
+    cluster.spawn(2);
+    run(ledger.write_once(&cluster.endpoint(0)));
+    assert_equal(&cluster, 2, "it has caught up");
+    cluster.stop(2);
+    fs::remove_dir_all(&log).expect("removes");
+    fs::rename(earlier, log).expect("renames");
+    harm(&cluster, 2, "/values/", Harm::Flip);
+    cluster.spawn(2);
+    tools::assert_contains(cluster.expect_exit(2, 1), "the log was lost or replaced");
+    tools::assert_contains(kelson(["check", &cluster.data_flag(2)]).failure(1), "--rejoin");
+    assert!(set_aside(&cluster, 2).is_empty());
+}
+
+#[test]
+fn a_lone_member_goes_past_a_damaged_value_only_if_it_is_told_to() {
+    let mut cluster =
+        start::cluster(1, &["--snapshot-catchup-entries=1", "--backend-batch-interval=100ms"]);
+    put_values(&cluster);
+    eventually("the log is purged", || {
+        ctl(&cluster, 0, "put other 1");
+        purged(&cluster, 0) > 25
+    });
+    cluster.stop(0);
+    let value = request::random_value(7, 2000);
+    let [(path, mut bytes, at)] = Vec::from_iter(
+        tools::files(&state(&cluster, 0)).into_iter().filter_map(|(path, bytes)| {
+            bytes.windows(64).position(|it| it == &value[..64]).map(|at| (path, bytes, at))
+        }),
+    )
+    .try_into()
+    .expect("one file has the value");
+    bytes[at] ^= 1;
+    fs::write(&path, &bytes).expect("writes");
+    let dir = cluster.data_flag(0);
+    let to = format!("--to={}", cluster.dir().join("export").display());
+    cluster.spawn(0);
+    tools::assert_contains(cluster.expect_exit(0, 1), "--skip-damaged");
+    tools::assert_contains(
+        kelson(["recover", &dir, "--survivor", "--yes"]).failure(1),
+        "--skip-damaged",
+    );
+    kelson(["export", &dir, &to]).failure(1);
+    tools::assert_contains(kelson(["export", &dir, &to, "--skip-damaged"]).ok(), "lost: value/7\n");
+    for last in ["--dry-run", "--yes"] {
+        assert_eq!(fs::read(&path).expect("it is in place"), bytes);
+        assert_eq!(
+            kelson(["recover", &dir, "--survivor", "--skip-damaged", last]).ok(),
+            "lost: value/7\n"
+        );
+    }
+    assert!(cluster.data_dir(0).join("before-skip-1/member/state").exists());
+    for dir in [cluster.data_dir(0), cluster.dir().join("export")] {
+        cluster.members[0].data_dir = dir;
+        cluster.start_member(0);
+        let keys = ctl(&cluster, 0, "get value/ --prefix --keys-only");
+        assert_eq!((keys.split_whitespace().count(), keys.contains("value/7")), (19, false));
+        ctl(&cluster, 0, "put goes on");
+        cluster.stop(0);
+    }
+}
+
+/// The newest small values share a leaf with the users, the leases and the members.
+#[test]
+fn one_bit_in_a_leaf_or_in_the_metadata_costs_nothing() {
+    let mut cluster =
+        start::cluster(1, &["--snapshot-catchup-entries=1", "--backend-batch-interval=100ms"]);
+    for kind in ["/slabs/", "/metadata/"] {
+        ctl(&cluster, 0, &format!("put {kind} 1"));
+        eventually("the log is purged", || {
+            ctl(&cluster, 0, "put other 1");
+            purged(&cluster, 0) > 3
+        });
+        let keys = ctl(&cluster, 0, "get / --prefix");
+        cluster.stop(0);
+        for (path, mut bytes) in tools::files(&state(&cluster, 0)) {
+            let slot = path.file_name().and_then(|name| name.to_str()?.parse().ok());
+            if path.to_string_lossy().contains(kind) {
+                bytes
+                    .iter_mut()
+                    .skip(10)
+                    .step_by(slot.unwrap_or(usize::MAX))
+                    .for_each(|byte| *byte ^= 4);
+                fs::write(path, bytes).expect("writes");
+            }
+        }
+        let said =
+            kelson(["recover", &cluster.data_flag(0), "--survivor", "--skip-damaged", "--yes"]);
+        assert!(said.err.contains("The damaged files are in"), "{said:?}");
+        cluster.start_member(0);
+        assert_eq!(ctl(&cluster, 0, "get / --prefix"), keys);
+    }
 }

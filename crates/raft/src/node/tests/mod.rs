@@ -114,7 +114,7 @@ async fn start_first_member(
         ..steady(dir.join("a"))
     };
     let started =
-        Node::start_with(config.clone(), retention, DataDir::open, Default::default()).await;
+        Node::start_with(config.clone(), retention, DataDir::lock, Default::default()).await;
     let (node, reader) = started.expect("first start");
     serve(&node, listener);
     (node, reader, config)
@@ -388,7 +388,7 @@ async fn a_purged_log_restarts() {
     let dir = tempfile::tempdir().expect("make a directory");
     let config = steady(dir.path().join("data"));
     let (node, _) =
-        Node::start_with(config.clone(), SHORT_RETENTION, DataDir::open, Default::default())
+        Node::start_with(config.clone(), SHORT_RETENTION, DataDir::lock, Default::default())
             .await
             .expect("first start");
     write_until_purged(&node).await;

@@ -86,7 +86,12 @@ where
         let handshake = async {
             // This cannot fail, because the semaphore is never closed.
             let _permit = self.handshakes.acquire().await;
-            TlsAcceptor::from(tls.current().await).accept(stream).await
+            let mut settings = tls.current().await;
+            if self.rules.refuses_http2() {
+                // A probe that offers both protocols then gets HTTP/1.
+                Arc::make_mut(&mut settings).alpn_protocols.reverse();
+            }
+            TlsAcceptor::from(settings).accept(stream).await
         };
         let rejected = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok(stream)) => match self.check(&stream, address).await {
@@ -141,6 +146,7 @@ where
             () = self.shutdown.begun() => return,
         };
         match begun {
+            Ok((_, true)) if self.rules.refuses_http2() => {}
             Ok((received, true)) => self.serve_http2(stream, &received, client).await,
             Ok((received, false)) => {
                 let (reader, writer) = tokio::io::split(stream);
@@ -167,6 +173,7 @@ where
         tokio::select! {
             () = unconstrained(&mut server) => {}
             () = closing.notified() => return,
+            () = self.rules.until_http2_is_refused() => return,
             () = self.shutdown.begun() => {
                 server.shut_down(self.shutdown.clone());
                 tokio::select! {

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use kelson_config::Config;
 use kelson_http2::Limits;
+use kelson_raft::Standby;
+use tokio::sync::watch;
 
 use super::http2::FREQUENT_FIELDS;
 
@@ -36,6 +38,8 @@ pub struct ConnectionRules {
     pub(super) checks_addresses: bool,
     /// Kind of the listener (`client` or `peer`), for the log.
     pub(super) endpoint: &'static str,
+    /// While this has a reason, connections with HTTP/2 are closed.
+    standby: Option<watch::Receiver<Option<Standby>>>,
 }
 
 impl ConnectionRules {
@@ -58,6 +62,7 @@ impl ConnectionRules {
             takes_pings_over_tls: false,
             checks_addresses: false,
             endpoint: "client",
+            standby: None,
         }
     }
 
@@ -87,6 +92,27 @@ impl ConnectionRules {
     #[must_use]
     pub fn checking_addresses(&self) -> Self {
         Self { checks_addresses: true, ..self.clone() }
+    }
+
+    /// The same rules, but no HTTP/2 while the member stands by. A client sends calls to each endpoint that has
+    /// begun HTTP/2, and repeats no write that fails there. Probes use HTTP/1.
+    #[must_use]
+    pub(crate) fn refusing_grpc_during(&self, standby: watch::Receiver<Option<Standby>>) -> Self {
+        Self { standby: Some(standby), ..self.clone() }
+    }
+
+    pub(super) fn refuses_http2(&self) -> bool {
+        self.standby.as_ref().is_some_and(|standby| standby.borrow().is_some())
+    }
+
+    /// Returns when [`Self::refuses_http2`] holds.
+    pub(super) async fn until_http2_is_refused(&self) {
+        if let Some(mut standby) = self.standby.clone()
+            && standby.wait_for(Option::is_some).await.is_ok()
+        {
+            return;
+        }
+        std::future::pending().await
     }
 
     /// The rules of an HTTP/2 connection.

@@ -17,12 +17,15 @@
 //!   may hang. This is safe: sled syncs slabs before the metadata that refers to them, and opening
 //!   writes and syncs all metadata again.
 
+use std::collections::BTreeSet;
+use std::error::Error as _;
 use std::fs;
-use std::io;
+use std::io::{self, Read};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -51,6 +54,8 @@ const CACHE_UNDERCOUNT: u64 = 16;
 /// zstd level: the fastest, because most values are small and written once.
 const ZSTD_LEVEL: i32 = 1;
 
+const START_THREADS: &str = "start threads";
+
 /// Longest wait for the lock of a database.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Pause between two attempts to get the lock.
@@ -61,7 +66,8 @@ pub(crate) struct SledBackend {
     /// `None` only during `close`.
     db: Option<Db<FANOUT>>,
     path: PathBuf,
-    is_broken: bool,
+    /// The first error. sled may hang in any call after one, so each later call repeats it.
+    broken: Option<EngineError>,
     commit_time: Option<Duration>,
 }
 
@@ -71,6 +77,7 @@ impl SledBackend {
     /// `cache_bytes` limits the clean pages in memory. The caller limits the dirty ones with its
     /// checkpoints.
     pub(crate) fn open(path: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
+        start_thread_pool()?;
         let config = Config::new()
             .path(path)
             .cache_capacity_bytes(
@@ -84,7 +91,7 @@ impl SledBackend {
             create_log_after_snapshot(&metadata)?;
             config.open::<FANOUT>()
         })?;
-        Ok(Self { db: Some(db), path: path.to_owned(), is_broken: false, commit_time: None })
+        Ok(Self { db: Some(db), path: path.to_owned(), broken: None, commit_time: None })
     }
 
     fn run<T>(
@@ -93,10 +100,22 @@ impl SledBackend {
         step: impl FnOnce(&Db<FANOUT>) -> io::Result<T>,
     ) -> Result<T, EngineError> {
         let db = self.db.as_ref().expect("only close takes the handle");
-        let result = catch_panic(doing, || step(db));
-        self.is_broken |= result.is_err();
-        result
+        if let Some(error) = &self.broken {
+            return Err(error.clone());
+        }
+        catch_panic(doing, || step(db)).inspect_err(|error| self.broken = Some(error.clone()))
     }
+}
+
+/// Starts the threads with which sled reads and writes. sled would panic if the system refuses them, and
+/// that could not be told from damage.
+fn start_thread_pool() -> Result<(), EngineError> {
+    static REFUSAL: OnceLock<Option<String>> = OnceLock::new();
+    // An error without a source says that the pool exists already.
+    let start =
+        || Some(rayon::ThreadPoolBuilder::new().build_global().err()?.source()?.to_string());
+    let refusal = REFUSAL.get_or_init(start).clone();
+    refusal.map_or(Ok(()), |cause| Err(EngineError { doing: START_THREADS, cause }))
 }
 
 /// Fails if a file of the existing database in `path` is missing that sled would silently
@@ -116,7 +135,7 @@ pub(crate) fn check_files(path: &Path) -> Result<(), EngineError> {
 }
 
 /// The files that hold the leaves of the database in `path`, each with the size of its slots.
-fn slabs(path: &Path) -> impl Iterator<Item = (u64, fs::DirEntry)> {
+pub(super) fn slabs(path: &Path) -> impl Iterator<Item = (u64, fs::DirEntry)> {
     let entries = fs::read_dir(path.join("slabs")).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry)))
 }
@@ -277,24 +296,16 @@ impl Backend for SledBackend {
         _: Values,
         each: &mut dyn FnMut(Stored, Stored) -> bool,
     ) -> Result<(), EngineError> {
-        self.run("scan", |db| {
-            for pair in db.iter() {
-                let (key, value) = pair?;
-                if !each(key, value) {
-                    break;
-                }
-            }
-            Ok(())
-        })
+        self.scan_from(&[], each)
     }
 
     fn reader(&self) -> Box<dyn Backend> {
         let path = self.path.clone();
-        Box::new(Self { db: self.db.clone(), path, is_broken: self.is_broken, commit_time: None })
+        Box::new(Self { db: self.db.clone(), path, broken: self.broken.clone(), commit_time: None })
     }
 
     fn close(mut self: Box<Self>) {
-        if !self.is_broken {
+        if self.broken.is_none() {
             drop(self.db.take());
         }
     }
@@ -324,7 +335,69 @@ pub(crate) fn open_waiting_for_lock(
 
 /// Whether another process, or an earlier handle of this one, still uses the files.
 fn is_busy(error: &EngineError) -> bool {
-    error.cause.contains("temporarily unavailable") || error.cause.contains("WouldBlock")
+    // A limit of tasks has the same error number.
+    let is_task_limit = error.doing == START_THREADS || error.cause.contains("spawn");
+    let would_block = ["temporarily unavailable", "WouldBlock"].map(|it| error.cause.contains(it));
+    would_block.contains(&true) && !is_task_limit
+}
+
+/// A key from which each leaf in the files of the database in `path` can be read, in order. Some are
+/// those of leaves that have been replaced.
+pub(crate) fn leaf_keys(path: &Path) -> io::Result<BTreeSet<Vec<u8>>> {
+    const KEY_BYTES_MAX: u64 = 64 << 10;
+    // A slot begins with a compressed leaf, and that with the length and the bytes of its lowest key.
+    let lowest_key = |slot: &[u8]| {
+        let mut leaf = zstd::stream::read::Decoder::with_buffer(slot).ok()?.single_frame();
+        let mut len = [0; 8];
+        leaf.read_exact(&mut len).ok()?;
+        let mut key = vec![0; u64::from_le_bytes(len).min(KEY_BYTES_MAX) as usize];
+        leaf.read_exact(&mut key).ok().map(|()| key)
+    };
+    let mut keys = BTreeSet::new();
+    for (slot_bytes, slab) in slabs(path) {
+        let mut file = fs::File::open(slab.path())?;
+        for _ in 0..file.metadata()?.len().checked_div(slot_bytes).unwrap_or(0) {
+            let mut slot = vec![0; slot_bytes as usize];
+            file.read_exact(&mut slot)?;
+            keys.extend(lowest_key(&slot));
+        }
+    }
+    Ok(keys)
+}
+
+impl SledBackend {
+    /// Opens the leaves of the database in `path` through `scratch`, a new directory. A handle that has met
+    /// damage reads nothing more and keeps its lock, so each further attempt needs another directory.
+    pub(crate) fn open_through(path: &Path, scratch: &Path) -> Result<Self, EngineError> {
+        let metadata = path.join("metadata");
+        let names = file_names(&metadata)?;
+        let prepare = || {
+            fs::create_dir_all(scratch.join("metadata"))?;
+            for name in names.iter().filter(|name| metadata.join(name).is_file()) {
+                fs::copy(metadata.join(name), scratch.join("metadata").join(name))?;
+            }
+            std::os::unix::fs::symlink(path.join("slabs").canonicalize()?, scratch.join("slabs"))
+        };
+        prepare().map_err(|error| unread(path, &error))?;
+        Self::open(scratch, 16 << 20)
+    }
+
+    /// Calls `each` for the pairs from a key on, until it returns false.
+    pub(crate) fn scan_from(
+        &mut self,
+        from: &[u8],
+        each: &mut dyn FnMut(Stored, Stored) -> bool,
+    ) -> Result<(), EngineError> {
+        self.run("scan", |db| {
+            for pair in db.range(from..) {
+                let (key, value) = pair?;
+                if !each(key, value) {
+                    break;
+                }
+            }
+            Ok(())
+        })
+    }
 }
 
 #[cfg(test)]

@@ -65,6 +65,18 @@ impl Watchdog {
         Ok(Self { calls, _stop: stop })
     }
 
+    /// One that ends the process at [`CALL_MAX`], unless the disk of `dir` has stalled.
+    pub(crate) fn of_disk(dir: &std::path::Path) -> Result<Self, std::io::Error> {
+        let dir = dir.to_owned();
+        Self::start(CALL_MAX, move |doing| {
+            if !wait_out_disk_stall(&dir) {
+                let path = dir.display();
+                tracing::error!(%path, doing, "a call of the database does not return; the process ends");
+                std::process::abort();
+            }
+        })
+    }
+
     /// Wraps a handle so that its calls are checked.
     pub(crate) fn wrap(&self, inner: Box<dyn Backend>) -> Box<dyn Backend> {
         wrap(&self.calls, inner)

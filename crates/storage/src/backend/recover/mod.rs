@@ -1,13 +1,12 @@
-//! Opens the state on disk: finds the current generation of the database, and reads and checks it.
-//! The values of a large state may be left to the caller.
+//! Reads the state on disk: finds the current generation of the database, and checks it. The values
+//! of a large state may be left to the caller.
 //!
-//! Each value has a checksum, and all rows together must match the tally of the last checkpoint. A
-//! damaged database is never changed. If the log still has all entries, it is set aside and the state is
-//! rebuilt from the log; otherwise the caller may fetch another member's. A file that cannot be read counts neither as damaged nor
-//! as missing: the start fails, and nothing is changed.
+//! Each value has a checksum, and all rows together must match the tally of the last checkpoint.
+//! Reading changes nothing, and what becomes of a damaged state is not decided here. A file that
+//! cannot be read counts neither as damaged nor as missing.
 //!
 //! `state/CURRENT` names the current generation, which is a directory next to it. Other generations
-//! are unfinished or replaced. They are removed after the current one has passed its checks.
+//! are unfinished or replaced. They are removed when a member starts on the current one.
 
 mod reading;
 
@@ -15,7 +14,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::backend::dir::{make_dir, sync_dir};
+use crate::backend::dir::make_dir;
 use crate::backend::engine::{Backend, EngineError, Values};
 use crate::backend::generation::{
     StateDir, current_generation, current_path, first_generation, generations, make_current,
@@ -27,9 +26,10 @@ use crate::backend::state_error::{StateError, damaged};
 use crate::backend::values::Database;
 use crate::base::error::OpenError;
 use crate::base::types::{Fatal, HashChain, LogId};
-pub use reading::is_reading_abandoned;
+pub(crate) use reading::OpenedGeneration;
+use reading::read_back;
 pub(crate) use reading::{Advance, Prepare, are_few, load};
-use reading::{OpenedGeneration, read_back};
+pub use reading::{Checkpoint, is_reading_abandoned};
 
 /// The name of a damaged state in `member`, before its number.
 pub(crate) const SET_ASIDE: &str = "state.bad-";
@@ -78,89 +78,75 @@ impl<L> RecoveredState<L> {
     }
 }
 
-/// Opens the state in `state_dir`, or creates it if there is none. `log_purged` is the purge mark of
-/// the log: entries up to there are gone.
-///
-/// `prepare` makes something from neighboring rows, on several threads, and `add` gets that in
-/// revision order. If the database turns out to be damaged and the log can rebuild it, the result is
-/// an empty state with a new loader.
+/// What is in the directory of a state.
+pub(crate) enum Found {
+    /// No generation was ever completed, or the directory is missing.
+    Absent,
+    Sound(Box<OpenedGeneration>),
+    /// With its last checkpoint, if that can be read.
+    Damaged(OpenError, Option<Checkpoint>),
+}
+
+/// Reads the state in `state_dir`. `prepare` makes something from neighboring rows, on several
+/// threads, and `take` gets that in revision order.
 ///
 /// # Errors
-/// See `OpenError`. A damaged database is never changed: it is set aside under another name, or
-/// left in place.
-pub(crate) fn recover<L, P: Send + 'static>(
+/// Its contents are unknown: a file cannot be read, or a newer version has written it.
+pub(crate) fn find<P: Send + 'static>(
     state_dir: &StateDir,
-    log_purged: LogId,
     values: Values,
-    new_loader: impl Fn() -> L,
     prepare: Prepare<P>,
-    add: impl Fn(&mut L, P) -> Result<(), Fatal>,
-) -> Result<RecoveredState<L>, OpenError> {
-    make_dir(&state_dir.path)?;
-    let mut loader = new_loader();
-    let opened = open_current(state_dir, values, prepare, |_, part| add(&mut loader, part));
-    let (dir, backend, tables) = match opened {
-        Ok(Some(opened)) => opened,
-        Ok(None) if log_purged.index > 0 => {
-            let purged = log_purged.index;
-            let reason = format!("it is missing, and the log begins after entry {purged}");
-            return Err(damaged(&state_dir.path, reason));
+    take: impl FnMut(Advance, P) -> Result<(), Fatal>,
+) -> Result<Found, OpenError> {
+    let mut checkpoint = None;
+    let read = match current_generation(state_dir) {
+        Ok(Some(dir)) => {
+            read_back(&dir, state_dir.cache_bytes, values, prepare, take, &mut checkpoint)
         }
         Ok(None) => {
-            clear_unfinished(state_dir)?;
-            create_empty(state_dir)?
+            checkpoint = newest_checkpoint(state_dir)?;
+            // A generation that has entries was current once.
+            if checkpoint.is_none_or(|checkpoint| checkpoint.applied.index == 0) {
+                return Ok(Found::Absent);
+            }
+            Err(StateError::damaged(&current_path(state_dir), "it is missing"))
         }
-        Err(StateError::Damaged { path, reason }) if log_purged.index == 0 => {
-            set_aside(state_dir, &path, &reason)?;
-            loader = new_loader();
-            create_empty(state_dir)?
+        Err(error @ StateError::Damaged { .. }) => {
+            checkpoint = newest_checkpoint(state_dir)?;
+            Err(error)
         }
-        Err(error) => return Err(error.into()),
+        Err(error) => Err(error),
     };
-    if tables.applied.index < log_purged.index {
-        let reason = format!(
-            "it ends at entry {} of the log, which begins after entry {}",
-            tables.applied.index, log_purged.index
-        );
-        return Err(damaged(&dir, reason));
+    match read {
+        Ok(opened) => Ok(Found::Sound(Box::new(opened))),
+        Err(StateError::Damaged { path, reason }) => {
+            Ok(Found::Damaged(damaged(&path, reason), checkpoint))
+        }
+        Err(error) => Err(error.into()),
     }
-    // Other generations are removed only now, because the current one has passed all checks.
-    remove_superseded(state_dir, &dir);
-    Ok(RecoveredState { dir, backend, tables, loader })
 }
 
-/// Opens and reads the current generation. Returns `None` if no generation was ever completed.
-fn open_current<P: Send + 'static>(
-    state_dir: &StateDir,
-    values: Values,
-    prepare: Prepare<P>,
-    take: impl FnMut(Advance, P) -> Result<(), Fatal>,
-) -> Result<Option<OpenedGeneration>, StateError> {
-    let Some(dir) = current_generation(state_dir)? else { return Ok(None) };
-    // A process may have ended after it renamed `CURRENT` but before it synced the directory. A
-    // power cut could then bring back the old `CURRENT`, after the log was purged because of the
-    // new one.
-    fs::File::open(&state_dir.path)
-        .and_then(|state_dir| state_dir.sync_all())
-        .map_err(|error| StateError::unread(&state_dir.path, error))?;
-    read_back(&dir, state_dir.cache_bytes, values, prepare, take).map(Some)
+/// The newest checkpoint that any generation tells, where `CURRENT` names none.
+fn newest_checkpoint(state_dir: &StateDir) -> Result<Option<Checkpoint>, OpenError> {
+    let mut newest = None;
+    for dir in all_generations(state_dir)? {
+        let mut seen = None;
+        let cache_bytes = state_dir.cache_bytes;
+        match read_back(&dir, cache_bytes, Values::Skip, |_| Ok(()), |_, ()| Ok(()), &mut seen) {
+            Ok((_, backend, _)) => backend.close(),
+            Err(StateError::Damaged { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+        newest = newest.max(seen);
+    }
+    Ok(newest)
 }
 
-/// Reads the current generation and closes it again. Returns `None` if there is none. Never sets
-/// anything aside.
-///
-/// # Errors
-/// `Damaged`, `NewerState`, or `Unread` if a file cannot be read.
-pub(crate) fn examine<P: Send + 'static>(
-    state_dir: &StateDir,
-    prepare: Prepare<P>,
-    take: impl FnMut(Advance, P) -> Result<(), Fatal>,
-) -> Result<Option<(PathBuf, Tables)>, OpenError> {
-    let Some(dir) = current_generation(state_dir)? else { return Ok(None) };
-    let (dir, backend, tables) =
-        read_back(&dir, state_dir.cache_bytes, Values::Read, prepare, take)?;
-    backend.close();
-    Ok(Some((dir, tables)))
+pub(super) fn all_generations(state_dir: &StateDir) -> Result<Vec<PathBuf>, OpenError> {
+    match generations(state_dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed.map_err(|error| OpenError::unread("list", &state_dir.path, error)),
+    }
 }
 
 /// Reads a generation whose creation was interrupted, as far as its last checkpoint, and closes it.
@@ -177,7 +163,7 @@ pub(crate) fn read_unfinished(
         progress(advance);
         Ok(())
     };
-    match read_back(dir, cache_bytes, Values::Read, |_| Ok(()), count) {
+    match read_back(dir, cache_bytes, Values::Read, |_| Ok(()), count, &mut None) {
         Ok((_, backend, tables)) => {
             backend.close();
             Ok(Some(tables.tally))
@@ -188,47 +174,6 @@ pub(crate) fn read_unfinished(
         }
         Err(error) => Err(EngineError { doing: "read back", cause: error.to_string() }),
     }
-}
-
-/// Renames the directory of a state that the log can rebuild, and creates an empty one.
-fn set_aside(state_dir: &StateDir, path: &Path, reason: &str) -> Result<(), OpenError> {
-    let member_dir = state_dir.path.parent().unwrap_or(Path::new("."));
-    let new_path = unused_path(member_dir)?;
-    tracing::error!(
-        path = %path.display(), reason, moved_to = %new_path.display(),
-        event = "damage", detail = "The state is damaged, and is rebuilt from the log",
-        "the state cannot be used; it is set aside and rebuilt from the log"
-    );
-    fs::rename(&state_dir.path, &new_path)
-        .map_err(|error| OpenError::io("set aside", &state_dir.path, error))?;
-    sync_dir(member_dir)?;
-    make_dir(&state_dir.path)
-}
-
-/// Prepares the creation of a first generation when `CURRENT` is missing and the log has all
-/// entries.
-///
-/// If a generation contains log entries, `CURRENT` was lost, so the whole state is set aside.
-/// Generations that are empty or damaged count as the remains of an interrupted creation and are
-/// removed.
-fn clear_unfinished(state_dir: &StateDir) -> Result<(), OpenError> {
-    let all = generations(state_dir);
-    let all = all.map_err(|error| OpenError::unread("list", &state_dir.path, error))?;
-    for dir in &all {
-        match read_back(dir, state_dir.cache_bytes, Values::Read, |_| Ok(()), |_, ()| Ok(())) {
-            Ok((_, backend, tables)) => {
-                backend.close();
-                if tables.applied.index > 0 {
-                    return set_aside(state_dir, &current_path(state_dir), "it is missing");
-                }
-            }
-            Err(StateError::Damaged { .. }) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    all.iter().try_for_each(|dir| {
-        fs::remove_dir_all(dir).map_err(|error| OpenError::io("remove", dir, error))
-    })
 }
 
 /// Finds an unused name for a state that is set aside.
@@ -244,8 +189,13 @@ pub(crate) fn unused_path(member_dir: &Path) -> Result<PathBuf, OpenError> {
     unreachable!("numbers do not run out")
 }
 
-/// Creates an empty database. It has no effect until all of it is durable and `CURRENT` names it.
-fn create_empty(state_dir: &StateDir) -> Result<OpenedGeneration, OpenError> {
+/// Creates an empty database where [`find`] has found none, in the place of what an interrupted
+/// creation has left. It has no effect until all of it is durable and `CURRENT` names it.
+pub(crate) fn create_empty(state_dir: &StateDir) -> Result<OpenedGeneration, OpenError> {
+    make_dir(&state_dir.path)?;
+    for dir in all_generations(state_dir)? {
+        fs::remove_dir_all(&dir).map_err(|error| OpenError::io("remove", &dir, error))?;
+    }
     let dir = first_generation(state_dir);
     let failed = |error: EngineError| OpenError::io("create", &dir, io::Error::other(error));
     let mut backend = Database::open(&dir, state_dir.cache_bytes).map_err(failed)?;

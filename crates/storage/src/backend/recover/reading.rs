@@ -19,7 +19,7 @@ use crate::backend::keys::{self, RowRef, SCHEMA_VERSION, Tables, Tally};
 use crate::backend::state_error::StateError;
 use crate::backend::values::Database;
 use crate::base::timeout::Timeout;
-use crate::base::types::Fatal;
+use crate::base::types::{Fatal, LogId};
 
 /// Number of pairs after which the reading thread sends the rows among them ...
 const CHUNK_PAIRS: usize = 1024;
@@ -58,6 +58,15 @@ pub(crate) type OpenedGeneration = (PathBuf, Box<dyn Backend>, Tables);
 /// Makes something from neighboring rows, in revision order. Several threads call it.
 pub(crate) type Prepare<P> = fn(&[RowRef<'_>]) -> Result<P, Fatal>;
 
+/// The log position of a state on disk.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Checkpoint {
+    /// The last applied entry.
+    pub applied: LogId,
+    /// The last entry in the last snapshot that was installed; index 0 = there was none.
+    pub installed: LogId,
+}
+
 /// How much a reading advanced.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Advance {
@@ -78,6 +87,8 @@ struct Chunk {
 enum Message<P> {
     /// The database is open, and the thread with this ID reads it.
     Started(Pid),
+    /// It comes first, because a start needs it also of a damaged state.
+    Checkpoint(Checkpoint),
     Part(usize, Part<P>),
     /// The reading thread has sent this many chunks, and there are no more.
     Read(Box<dyn Backend>, Box<Tables>, usize),
@@ -103,21 +114,22 @@ pub(crate) fn load<P: Send + 'static>(
     take: impl FnMut(Advance, P) -> Result<(), Fatal>,
 ) -> Result<OpenedGeneration, EngineError> {
     let failed = |error: StateError| EngineError { doing: "read back", cause: error.to_string() };
-    read_with(1, dir, cache_bytes, Values::Skip, prepare, take).map_err(failed)
+    read_with(1, dir, cache_bytes, Values::Skip, prepare, take, &mut None).map_err(failed)
 }
 
 /// Reads a whole generation on separate threads. They are abandoned if they do not finish. `take`
 /// gets what `prepare` has made, in revision order. Values are read despite `Skip` if they are few or
-/// suspect; the caller must check those that were skipped.
+/// suspect; the caller must check those that were skipped. `checkpoint` is set as soon as it is known.
 pub(super) fn read_back<P: Send + 'static>(
     dir: &Path,
     cache_bytes: u64,
     values: Values,
     prepare: Prepare<P>,
     take: impl FnMut(Advance, P) -> Result<(), Fatal>,
+    checkpoint: &mut Option<Checkpoint>,
 ) -> Result<OpenedGeneration, StateError> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    read_with(processors.min(PREPARING_MAX), dir, cache_bytes, values, prepare, take)
+    read_with(processors.min(PREPARING_MAX), dir, cache_bytes, values, prepare, take, checkpoint)
 }
 
 fn read_with<P: Send + 'static>(
@@ -127,6 +139,7 @@ fn read_with<P: Send + 'static>(
     values: Values,
     prepare: Prepare<P>,
     mut take: impl FnMut(Advance, P) -> Result<(), Fatal>,
+    checkpoint: &mut Option<Checkpoint>,
 ) -> Result<OpenedGeneration, StateError> {
     let (out, messages) = sync_channel(PARTS_AHEAD);
     let (chunks_out, chunks) = sync_channel::<Chunk>(CHUNKS_AHEAD);
@@ -147,8 +160,11 @@ fn read_with<P: Send + 'static>(
         // The check must come first, because opening the database creates missing files.
         let opened = check_files(&path).and_then(|()| open_waiting_for_lock(&path, cache_bytes));
         let message = match opened {
-            Ok(backend) => {
+            Ok(mut backend) => {
                 let _ = out.send(Message::Started(rustix::thread::gettid()));
+                if let Some(checkpoint) = checkpoint_of(&mut backend) {
+                    let _ = out.send(Message::Checkpoint(checkpoint));
+                }
                 let read = read_all(&path, Box::new(backend), cache_bytes, values, &chunks_out);
                 read.map_or_else(Message::Failed, |(backend, tables, chunks)| {
                     Message::Read(backend, Box::new(tables), chunks)
@@ -160,7 +176,7 @@ fn read_with<P: Send + 'static>(
         let _ = out.send(message);
     };
     start_thread("state-open", Box::new(read))?;
-    take_parts(dir, &messages, &mut take)
+    take_parts(dir, &messages, &mut take, checkpoint)
 }
 
 /// Takes what the threads send until everything has arrived or the reading has failed.
@@ -168,13 +184,8 @@ fn take_parts<P>(
     dir: &Path,
     messages: &Receiver<Message<P>>,
     take: &mut dyn FnMut(Advance, P) -> Result<(), Fatal>,
+    checkpoint: &mut Option<Checkpoint>,
 ) -> Result<OpenedGeneration, StateError> {
-    // `Refused`, not `Damaged`: the process must end, because that is the only way to stop the
-    // reading thread.
-    let give_up = |reason| {
-        IS_ABANDONED.store(true, Ordering::Relaxed);
-        Err(StateError::refused(dir, reason))
-    };
     let mut thread = None;
     // CPU time of the thread at the first timeout since the last message.
     let mut cpu_time_before = None;
@@ -208,15 +219,19 @@ fn take_parts<P>(
                 if let (Some(now), Some(before)) = (cpu_time, cpu_time_before)
                     && now.saturating_sub(before) > CPU_TIME_MAX
                 {
-                    return give_up("reading it makes no progress");
+                    IS_ABANDONED.store(true, Ordering::Relaxed);
+                    return Err(StateError::damaged(dir, "reading it makes no progress"));
                 }
                 if timeout.is_over() {
-                    return give_up("reading it takes too long");
+                    // A disk that hangs says nothing about the files.
+                    let silence = std::io::Error::other("reading it takes too long");
+                    return Err(StateError::unread(dir, silence));
                 }
                 cpu_time_before = cpu_time_before.or(cpu_time);
                 continue;
             }
             Ok(Message::Started(id)) => thread = Some(id),
+            Ok(Message::Checkpoint(read)) => *checkpoint = Some(read),
             Ok(Message::Part(number, part)) => drop(waiting.insert(number, part)),
             Ok(Message::Read(backend, tables, chunks)) => read = Some((backend, tables, chunks)),
             Ok(Message::Failed(error)) => return Err(error),
@@ -342,6 +357,16 @@ fn read_all(
         Some(reason) => Err(StateError::damaged(dir, reason)),
         None => Ok((backend, tables, number)),
     }
+}
+
+/// `None` if it cannot be read. The handle then repeats its error.
+fn checkpoint_of(backend: &mut dyn Backend) -> Option<Checkpoint> {
+    let mut tables = Tables::default();
+    tables.add_pair(keys::APPLIED, &backend.get(keys::APPLIED).ok()??).ok()?;
+    if let Some(value) = backend.get(keys::INSTALLED).ok()? {
+        tables.add_pair(keys::INSTALLED, &value).ok()?;
+    }
+    Some(Checkpoint { applied: tables.applied, installed: tables.installed })
 }
 
 /// The format version of a database; `None` if it has none, or a damaged one.

@@ -8,6 +8,7 @@ mod collect;
 mod compress;
 mod file;
 mod files;
+mod loose;
 mod reader;
 
 use std::collections::BTreeMap;
@@ -27,6 +28,7 @@ use super::pointer::{self, INLINE_MAX, Pointer};
 use collect::Collector;
 use file::damaged;
 use files::{Files, failure};
+pub(super) use loose::{LooseValues, Rescued};
 use reader::{ValueReader, pointer_in};
 
 /// Name of the directory with the files.

@@ -23,7 +23,7 @@ impl Reader {
     /// # Errors
     /// The client lacks a permission. etcd checks some permissions only before it proposes a request,
     /// so they must be checked here. `NotCapable`: etcd has no such request. `DuplicateKey`: etcd
-    /// would not survive the transaction.
+    /// would not survive the transaction. `GrantCannotNarrow`: it would keep the wider permission.
     pub fn etcd_entry(&self, command: &Command) -> Result<RaftEntry, Error> {
         let mut op = command.op.clone().ok_or(Error::NotCapable)?;
         if let Op::Txn(txn) = &mut op {
@@ -39,6 +39,10 @@ impl Reader {
             // etcd makes its own requests in the name of root.
             None => AuthInfo { user: "root".to_owned(), auth_revision: self.auth_revision() },
         };
+        if matches!(op, Op::RoleGrantPermission(it) if self.state.auth.read().etcd_may_not_narrow(it))
+        {
+            return Err(Error::GrantCannotNarrow);
+        }
         encode(command, op, auth_info)
     }
 }

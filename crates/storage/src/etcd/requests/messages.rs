@@ -162,3 +162,20 @@ pub(super) struct EtcdRequest {
     #[prost(message, optional, tag = "107101108")]
     pub(super) note: Option<KelsonNote>,
 }
+
+/// What a request of the v2 API does to the keys of clients.
+#[derive(Clone, PartialEq, kelson_api::Message)]
+pub(in crate::etcd) struct V2Write {
+    #[prost(string, tag = "2")]
+    pub(in crate::etcd) method: String,
+    #[prost(bytes = "vec", tag = "3")]
+    pub(in crate::etcd) path: Vec<u8>,
+    #[prost(bool, tag = "5")]
+    pub(in crate::etcd) is_dir: bool,
+    #[prost(bytes = "vec", tag = "6")]
+    pub(in crate::etcd) previous_value: Vec<u8>,
+    #[prost(uint64, tag = "7")]
+    pub(in crate::etcd) previous_index: u64,
+    #[prost(bool, tag = "12")]
+    pub(in crate::etcd) is_recursive: bool,
+}

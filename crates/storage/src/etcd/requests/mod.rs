@@ -19,6 +19,7 @@ use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::nested::{decode_txn, entry_with};
 use sha2::{Digest, Sha256};
 
+pub(super) use self::messages::V2Write;
 use self::messages::{
     Attributes, Authenticate, ClusterFields, EtcdRequest, KelsonNote, RequestHeader, RequestV2,
     VersionSet,
@@ -420,6 +421,15 @@ fn version_set(version: String) -> Op {
 
 fn publish(id: u64, name: String, client_urls: Vec<String>) -> Op {
     Op::MemberPublish(MemberPublish { id, name, client_urls, storage_uuid: Default::default() })
+}
+
+impl V2Write {
+    /// The request of an entry, if it changes keys of clients, which are below `/1`.
+    pub(super) fn of(entry: &RaftEntry) -> Option<Self> {
+        let write = Self::decode(entry.data.as_slice()).ok().filter(|_| entry.kind == NORMAL)?;
+        let is_write = matches!(write.method.as_str(), "PUT" | "POST" | "DELETE");
+        (is_write && write.path.starts_with(b"/1/")).then_some(write)
+    }
 }
 
 /// Translates the only v2 requests that matter here: a member publishes its name and URLs, or the

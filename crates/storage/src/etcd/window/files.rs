@@ -4,39 +4,39 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bytes::Bytes;
 
 use super::log::{EtcdLogWriter, list, lock, segments};
-use crate::backend::dir::{PLACEHOLDER, has_etcd_log, has_etcd_snap, is_there, make_dir, names};
+use super::notes::{GIVEN_UP_FILE, TIME_FILE};
+use crate::backend::dir::{PLACEHOLDER, has_placeholder, is_there, make_dir, names};
 use crate::backend::dir::{replace_file, sync_dir};
 use crate::backend::rollback::{KELSON_LOG_DIR, RECORD_FILE, WindowRecord, parse_log_name};
 use crate::base::error::OpenError;
 use crate::etcd::database::Database;
-use crate::etcd::outside_log::{OutsideLog, write_note};
+use crate::etcd::outside_log::write_note;
 use crate::etcd::record::RaftSnapshot;
-use crate::etcd::{EtcdFileError, wal};
+use crate::etcd::{EtcdFileError, stand_in, wal};
 
 /// etcd removes the files in `snap` whose names begin with `tmp`.
 const DRAFT_FILE: &str = "snap/tmp.db";
 /// Ready to take the place of the database, also on a full disk.
 const PLACEHOLDER_FILE: &str = "snap/tmp.placeholder";
+const STAND_IN_FILE: &str = "snap/tmp.stand-in";
 /// A database is synced in steps of this size, so that no sync of a log waits for all of it. Unit: bytes.
 const SYNC_BYTES: usize = 2 << 20;
 
 /// What Kelson keeps in `member` about its state and its log. Without the identity, the others are no member.
-const KELSONS: [&str; 10] = [
+const KELSONS: [&str; 8] = [
     "identity",
     "state",
     "state.new",
-    "state.superseded",
     KELSON_LOG_DIR,
     "addresses",
     "compared",
     "peers",
     "recovering",
-    "wants-state",
 ];
 
 /// Moves a member that was made of etcd's files from `new_member` into the directory of those files. The
@@ -52,6 +52,7 @@ pub(in crate::etcd) fn open_window(
         moved.map_err(|error| OpenError::io("rename", &from, error))?;
         sync_dir(member_dir)
     };
+    [TIME_FILE, GIVEN_UP_FILE].iter().try_for_each(|name| remove(&member_dir.join(name)))?;
     replace_file(&member_dir.join(RECORD_FILE), &record.encode())?;
     take("wal", KELSON_LOG_DIR)?;
     take("state", "state")?;
@@ -64,9 +65,10 @@ pub(in crate::etcd) fn open_window(
 }
 
 /// Removes Kelson's files from a window in which etcd has run, or which was never complete. The caller has
-/// read etcd's files, and holds their lock.
+/// made a whole new member of etcd's files, and holds their lock.
 pub(in crate::etcd) fn discard_superseded(member_dir: &Path) -> Result<(), OpenError> {
-    if !is_there(&member_dir.join(RECORD_FILE))? {
+    let traces = [RECORD_FILE, "identity", "state", KELSON_LOG_DIR];
+    if !names(member_dir)?.iter().any(|name| traces.contains(&name.as_str())) {
         return Ok(());
     }
     let mut fences = names(member_dir)?;
@@ -78,17 +80,18 @@ pub(in crate::etcd) fn discard_superseded(member_dir: &Path) -> Result<(), OpenE
     Ok(())
 }
 
-/// Ends the window of a member that writes no log now, if it has one, and removes etcd's files. Blocking.
+/// Ends the window of a member that writes no log now, if it has one, and removes etcd's files. The caller
+/// has read all of Kelson's files, and found them sound and current. Blocking.
 ///
 /// # Errors
 /// etcd runs, or a file cannot be removed.
 pub fn close_window(member_dir: &Path) -> Result<(), OpenError> {
     let record = WindowRecord::read(member_dir)?;
-    if record.is_none() && !is_there(&member_dir.join(KELSON_LOG_DIR))? {
+    if !is_there(&member_dir.join(RECORD_FILE))? && !is_there(&member_dir.join(KELSON_LOG_DIR))? {
         return Ok(());
     }
     let snap = member_dir.join("snap");
-    if has_etcd_snap(member_dir)? || !is_there(&snap)? {
+    if !has_placeholder(member_dir)? {
         let locked = Database::open_locked(&snap.join("db"));
         if let Err(EtcdFileError::InUse { .. }) = locked {
             return Err(OpenError::Locked { path: member_dir.to_owned() });
@@ -96,7 +99,7 @@ pub fn close_window(member_dir: &Path) -> Result<(), OpenError> {
         place_placeholder(member_dir)?;
     }
     for name in names(&snap)? {
-        if is_snapshot(&name) || name.starts_with("tmp") || name.starts_with("db.tmp") {
+        if is_snapshot(&name) || is_draft(&name) {
             remove(&snap.join(name))?;
         }
     }
@@ -106,16 +109,14 @@ pub fn close_window(member_dir: &Path) -> Result<(), OpenError> {
     let last = segments(&log_dir).unwrap_or_default().pop();
     if !matches!(last.map(|(path, _)| lock(&path)), Some(Err(EtcdFileError::InUse { .. }))) {
         for name in names(&log_dir)? {
-            if parse_log_name(&name).is_some()
-                || name.ends_with(".tmp")
-                || name.ends_with(".broken")
-            {
+            let is_segment = parse_log_name(name.trim_end_matches(".broken")).is_some();
+            if is_segment || ["0.tmp", "1.tmp", super::log::DRAFT_FILE].contains(&name.as_str()) {
                 remove(&log_dir.join(name))?;
             }
         }
         write_note(&log_dir)?;
     }
-    for name in [crate::etcd::target::EXPORTED_FILE, RECORD_FILE] {
+    for name in [crate::etcd::target::EXPORTED_FILE, TIME_FILE, RECORD_FILE] {
         remove(&member_dir.join(name))?;
     }
     sync_dir(member_dir)
@@ -125,49 +126,39 @@ pub(in crate::etcd) fn inode(dir: &Path) -> Result<u64, OpenError> {
     Ok(fs::metadata(dir).map_err(|error| OpenError::unread("read", dir, error))?.ino())
 }
 
-/// Where an etcd with these flags looks for its log, as a record names it.
-pub(super) fn named_log_dir(outside: Option<&OutsideLog>) -> PathBuf {
-    outside.map_or(Path::new("wal"), OutsideLog::dir).to_owned()
+/// Puts the stand-in in the place of `snap/db`, and locks it. The log must have a snapshot whose database is
+/// on disk.
+pub(super) fn place_stand_in(member_dir: &Path) -> Result<Database, EtcdFileError> {
+    let draft = member_dir.join(STAND_IN_FILE);
+    write_synced(&draft, &stand_in::bytes())?;
+    let locked = Database::open_locked(&draft)?;
+    rename(&draft, &member_dir.join("snap/db")).map(|()| locked)
 }
 
-pub(super) fn is_same_dir(member_dir: &Path, one: &Path, other: &Path) -> bool {
-    let real = |dir| member_dir.join(dir).canonicalize().ok();
-    one == other || real(one).is_some_and(|one| Some(one) == real(other))
-}
-
-/// Lets an open window follow etcd's log, or the member, to another directory. Call this at a start, before
-/// anything asks whether etcd has run. Blocking.
-///
-/// # Errors
-/// The former directory and the one in the flags both have a log, or one cannot be read.
-pub fn follow_moved_log(data_dir: &Path, outside: Option<&OutsideLog>) -> Result<(), OpenError> {
-    let member_dir = data_dir.join("member");
-    // The next step of the start says what is wrong with the path.
-    if !member_dir.is_dir() {
-        return Ok(());
-    }
-    let Some(record) = WindowRecord::read(&member_dir)? else { return Ok(()) };
-    let named = named_log_dir(outside);
-    if !has_etcd_log(&member_dir.join(&named))? {
-        return Ok(());
-    }
-    let is_same = is_same_dir(&member_dir, &record.log_dir, &named);
-    if !is_same && has_etcd_log(&member_dir.join(&record.log_dir))? {
-        return Err(OpenError::Damaged {
-            path: member_dir.join(record.log_dir),
-            reason: format!("{} has a log of etcd as well", member_dir.join(named).display()),
-            advice: "move the older of the two logs away, and let --wal-dir name the other",
-        });
-    }
-    let inode = inode(&member_dir)?;
-    // If a process holds the lock, the next step of the start reports that.
-    if (!is_same || inode != record.inode)
-        && let Ok(_locked) = Database::open_locked(&member_dir.join("snap/db"))
-    {
-        let moved = WindowRecord { inode, log_dir: named, ..record };
-        replace_file(&member_dir.join(RECORD_FILE), &moved.encode())?;
-    }
+/// Makes `snap/db` the database of the snapshot at its last entry, too.
+pub(super) fn link_database(member_dir: &Path, index: u64) -> Result<(), EtcdFileError> {
+    let snap = member_dir.join("snap");
+    let draft = member_dir.join(DRAFT_FILE);
+    let _may_be_missing = fs::remove_file(&draft);
+    fs::hard_link(snap.join("db"), &draft)
+        .map_err(|error| EtcdFileError::io("link", &draft, error))?;
+    rename(&draft, &snap.join(database_name(index)))?;
+    // The rename leaves it if an interrupted attempt has made the same link.
+    let _may_be_missing = fs::remove_file(&draft);
     Ok(())
+}
+
+/// Writes the file that describes a snapshot. The next rename makes its name durable.
+pub(super) fn write_description(
+    member_dir: &Path,
+    snapshot: &RaftSnapshot,
+) -> Result<(), EtcdFileError> {
+    let (name, description) = snapshot.file();
+    write_synced(&member_dir.join("snap").join(name), &description)
+}
+
+pub(super) fn database_name(index: u64) -> String {
+    format!("{index:016x}.snap.db")
 }
 
 pub(super) fn prepare_placeholder(member_dir: &Path) -> Result<(), EtcdFileError> {
@@ -207,6 +198,8 @@ pub(super) fn write_snapshot(
     if !goes_on() {
         return Ok(None);
     }
+    // An interrupted `link_database` may have left the database under this name.
+    let _may_be_missing = fs::remove_file(&draft);
     let write = || {
         let mut file = create(&draft)?;
         let mut unsynced = 0;
@@ -229,41 +222,10 @@ pub(super) fn write_snapshot(
         let _removed_at_the_end_otherwise = fs::remove_file(&draft);
         return is_whole.map(|_| None);
     }
-    let snap = member_dir.join("snap");
-    let (name, description) = snapshot.file();
-    write_synced(&snap.join(name), &description)?;
-    let path = snap.join(format!("{:016x}.snap.db", snapshot.metadata.index));
+    write_description(member_dir, snapshot)?;
+    let path = member_dir.join("snap").join(database_name(snapshot.metadata.index));
     rename(&draft, &path)?;
     Database::open_locked(&path).map(Some)
-}
-
-/// Makes the database of a snapshot the current one. The log must have that snapshot.
-pub(super) fn place_database(database: &Database) -> Result<(), EtcdFileError> {
-    rename(database.path(), &database.path().with_file_name("db"))
-}
-
-/// If the log has a snapshot whose database is not in place yet, puts it there, as a start of etcd would.
-/// Returns the current database, locked.
-///
-/// # Errors
-/// A file cannot be read or renamed.
-pub fn finish_received_snapshot(
-    database: Database,
-    log_dir: &Path,
-) -> Result<Database, EtcdFileError> {
-    let path = database.path().to_owned();
-    let snap = path.parent().unwrap_or(Path::new("."));
-    let received = list(snap)?;
-    if !received.iter().any(|name| name.ends_with(".snap.db")) {
-        return Ok(database);
-    }
-    let index = wal::end(log_dir)?.snapshot;
-    let name = format!("{index:016x}.snap.db");
-    if !received.contains(&name) || index <= database.metadata()?.applied.index {
-        return Ok(database);
-    }
-    rename(&snap.join(name), &path)?;
-    Database::open_locked(&path)
 }
 
 /// Removes what etcd no longer reads with this snapshot.
@@ -283,14 +245,24 @@ pub(super) fn remove_before(
         sync_parent(path)?;
     }
     let snap = member_dir.join("snap");
-    let (current, _) = snapshot.file();
+    let current = [snapshot.file().0, database_name(snapshot.metadata.index)];
     let names = list(&snap)?;
-    let mut old = names.iter().filter(|name| is_snapshot(name) && **name != current);
+    let mut old = names.iter().filter(|name| is_snapshot(name) && !current.contains(name));
     old.try_for_each(|name| unlink(&snap.join(name)))
 }
 
+/// Whether etcd gives such a name to a file of a snapshot. An operator's copy has another.
 fn is_snapshot(name: &str) -> bool {
-    [".snap", ".snap.db", ".snap.broken"].iter().any(|ending| name.ends_with(ending))
+    let (numbers, ending) = name.split_once('.').unwrap_or_default();
+    let is_number = |text: &str| text.len() == 16 && u64::from_str_radix(text, 16).is_ok();
+    numbers.split('-').all(is_number) && ["snap", "snap.db", "snap.broken"].contains(&ending)
+}
+
+/// The same for an unfinished file of etcd or Kelson.
+fn is_draft(name: &str) -> bool {
+    let number = name.strip_prefix("db.tmp.").or(name.strip_prefix("tmp"));
+    let own = [DRAFT_FILE, PLACEHOLDER_FILE, STAND_IN_FILE].map(|path| path.strip_prefix("snap/"));
+    number.is_some_and(|number| number.parse::<u64>().is_ok()) || own.contains(&Some(name))
 }
 
 fn create(path: &Path) -> io::Result<File> {

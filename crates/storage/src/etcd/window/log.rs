@@ -18,7 +18,7 @@ use crate::etcd::wal::LogEnd;
 /// The length of a file. Source: etcd, which goes on in the last one. Unit: bytes.
 pub(super) const SEGMENT_BYTES: u64 = 64_000_000;
 /// A file while it is made. etcd ignores this ending.
-const DRAFT_FILE: &str = "kelson.tmp";
+pub(super) const DRAFT_FILE: &str = "kelson.tmp";
 
 /// A change of Kelson's log, as etcd's log needs it.
 #[derive(Clone, Debug)]

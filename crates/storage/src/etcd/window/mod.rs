@@ -5,35 +5,41 @@
 //! - etcd's log has each vote and entry before Kelson's log calls it durable.
 //! - etcd's database and log together have the whole state, after each step and after a power cut.
 //! - Kelson holds etcd's locks.
+//! - `snap/db` is a stand-in, because the database lags behind the log.
 //!
 //! The window ends with one rename, which makes etcd fail. Only then may its files fall behind.
 
 mod files;
+mod found;
 mod log;
+mod notes;
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::LeaseCheckpointRequest;
 use parking_lot::Mutex;
 
-pub use self::files::{close_window, finish_received_snapshot, follow_moved_log};
+pub use self::files::close_window;
 pub(super) use self::files::{discard_superseded, inode, open_window};
+use self::found::Usable;
+pub(super) use self::found::find_log;
+pub use self::found::{WindowFiles, current_database};
 pub use self::log::LogChange;
 use self::log::{EtcdLogWriter, SEGMENT_BYTES};
+pub use self::notes::GivenUp;
+use super::EtcdFileError;
 use super::database::Database;
 use super::outside_log::OutsideLog;
 use super::quota::{QuotaNeed, QuotaRule};
 use super::record::RaftSnapshot;
 use super::snapshot::SnapshotFile;
-use super::{EtcdFileError, wal};
-use crate::backend::dir::{DataDir, has_etcd_snap, replace_file};
+use crate::backend::dir::{DataDir, replace_file};
 use crate::backend::disk_space::DiskSpace;
-use crate::backend::rollback::{
-    RECORD_FILE, WindowRecord, check_etcd_has_not_written, has_etcd_written,
-};
+use crate::backend::rollback::{RECORD_FILE, WindowRecord};
 use crate::base::error::OpenError;
 use crate::base::types::{WINDOW_END, WINDOW_END_MARK};
 use crate::mvcc::reader::Reader;
@@ -47,6 +53,8 @@ const DATABASE_PER_LOG_BYTE: u64 = 12;
 const ENTRY_BYTES_MIN: u64 = 2 << 10;
 /// The data outgrow etcd's quota when less than their size divided by this is left of it.
 const QUOTA_MARGIN_PART: u64 = 20;
+/// A kill prolongs a window by at most this.
+const TIME_NOTED_EVERY: Duration = Duration::from_secs(60);
 
 /// Why a window has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,16 +69,25 @@ pub enum WindowEnd {
 
 /// The files that etcd would start on. Dropping this unlocks them.
 struct EtcdFiles {
-    database: Database,
+    /// `snap/db`.
+    front: Database,
+    /// The database of the newest snapshot, unless `front` has the data.
+    behind: Option<Database>,
+    /// The index of the newest snapshot when the member started.
+    snapshot_at_start: u64,
     log: EtcdLogWriter,
 }
 
 /// The rollback window of a running member.
 pub struct RollbackWindow {
     member_dir: PathBuf,
-    record: Mutex<WindowRecord>,
-    /// Held while the file of the record is written or removed.
-    changing_record: Mutex<()>,
+    record: WindowRecord,
+    /// When this member last knew of a running etcd, if it had run without a break since. No step of the
+    /// clock moves that.
+    etcd_seen: Mutex<Instant>,
+    /// The time since then, as its file has it. Held while that is written or removed.
+    noted_time: Mutex<Duration>,
+    has_stand_in: AtomicBool,
     /// What etcd's log has yet to get.
     changes: Mutex<Vec<LogChange>>,
     /// `None` after the end, or after the member has stopped.
@@ -100,41 +117,39 @@ impl RollbackWindow {
         Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints: vec![WINDOW_END] })
     }
 
-    /// Locks etcd's files if the member has a window, and otherwise removes what one has left. If the files
-    /// cannot be used, the window has ended on return. Call [`Self::resume`] next. Blocking.
+    /// Goes on with the window that a start has found, once Kelson's own files have proven sound. If etcd's
+    /// cannot be used, it has ended on return. Call [`Self::resume`] next. Blocking.
     ///
     /// # Errors
-    /// etcd runs or has just run, or it cannot be kept from starting.
-    pub fn find(
+    /// The directory cannot be read.
+    pub fn open(
         data_dir: &DataDir,
+        found: WindowFiles,
         outside: Option<&OutsideLog>,
+        reader: &Reader,
         fsync: bool,
-    ) -> Result<Option<Self>, OpenError> {
+    ) -> Result<Self, OpenError> {
         let member_dir = data_dir.member_dir();
-        let record = WindowRecord::read(member_dir)?;
-        let Some(record) = record.filter(|_| has_etcd_snap(member_dir).unwrap_or(true)) else {
-            match close_window(member_dir) {
-                Err(error) if has_etcd_snap(member_dir)? => return Err(error),
-                Err(error) => tracing::warn!(%error, "files of etcd are left until the next start"),
-                Ok(()) => {}
-            }
-            return Ok(None);
+        let WindowFiles { record: stored, log_dir, front, usable, .. } = found;
+        let is_named = found::is_same_dir(member_dir, &log_dir, &found::named_log_dir(outside));
+        let (opened_at, etcd_seen_ms) = match &stored {
+            Some(stored) => (stored.opened_at, stored.etcd_seen_ms),
+            // Only a later end counts then.
+            None => (reader.rollback_windows_ended_at(), 0),
         };
-        let database = Database::open_locked(&member_dir.join("snap/db"));
-        if let Err(EtcdFileError::InUse { .. }) = database {
-            return Err(OpenError::Locked { path: member_dir.to_owned() });
-        }
-        if has_etcd_written(member_dir)? {
-            return Err(OpenError::ForeignData { path: member_dir.to_owned() });
-        }
-        let named = files::named_log_dir(outside);
-        let misplaced = (!files::is_same_dir(member_dir, &record.log_dir, &named)).then(|| {
-            format!("etcd's log is in {}, which --wal-dir does not name", record.log_dir.display())
-        });
+        // The log belongs to a copy of the directory only if the flags of that copy name it.
+        let inode = match &stored {
+            Some(stored) if !is_named => stored.inode,
+            _ => inode(member_dir)?,
+        };
+        let noted_time = notes::read_time(member_dir);
+        let now = Instant::now();
         let window = Self {
             member_dir: member_dir.to_owned(),
-            record: Mutex::new(record),
-            changing_record: Mutex::default(),
+            record: WindowRecord { opened_at, etcd_seen_ms, inode, log_dir },
+            etcd_seen: Mutex::new(now.checked_sub(noted_time).unwrap_or(now)),
+            noted_time: Mutex::new(noted_time),
+            has_stand_in: AtomicBool::new(front.as_ref().is_some_and(Database::is_stand_in)),
             changes: Mutex::default(),
             files: Mutex::default(),
             end: OnceLock::new(),
@@ -143,31 +158,69 @@ impl RollbackWindow {
             log_bytes: AtomicU64::new(0),
             row_bytes: AtomicI64::new(i64::MAX),
         };
-        if let Some(reason) = misplaced {
-            window.bar_etcd(WindowEnd::GivenUp(reason));
-            return Ok(Some(window));
+        if stored.as_ref() != Some(&window.record) {
+            replace_file(&member_dir.join(RECORD_FILE), &window.record.encode())?;
         }
-        match database.and_then(|database| window.open_files(database, fsync)) {
-            Ok(files) => *window.files.lock() = Some(files),
-            Err(error) => {
-                check_etcd_has_not_written(member_dir)?;
-                window.bar_etcd(WindowEnd::GivenUp(error.to_string()));
+        let opened = match usable {
+            _ if !is_named => {
+                let dir = window.record.log_dir.display();
+                Err(format!("etcd's log is in {dir}, which --wal-dir does not name"))
             }
+            usable => usable
+                .and_then(|usable| window.open_files(front.expect("it was read"), usable, fsync))
+                .map_err(|error| error.to_string()),
+        };
+        match opened {
+            Ok(files) => *window.files.lock() = Some(files),
+            Err(reason) => window.bar_etcd(WindowEnd::GivenUp(reason)),
         }
         window.check_room(DiskSpace::of(member_dir), 0);
-        Ok(Some(window))
+        Ok(window)
     }
 
-    fn open_files(&self, database: Database, fsync: bool) -> Result<EtcdFiles, EtcdFileError> {
-        let log_dir = self.member_dir.join(&self.record.lock().log_dir);
-        let database = finish_received_snapshot(database, &log_dir)?;
-        let index = database.metadata()?.applied.index;
-        let log = EtcdLogWriter::open(&log_dir, wal::end(&log_dir)?, index, fsync)?;
+    fn open_files(
+        &self,
+        front: Database,
+        Usable { behind, index, snapshot, end }: Usable,
+        fsync: bool,
+    ) -> Result<EtcdFiles, EtcdFileError> {
+        let log = EtcdLogWriter::open(&self.log_dir(), end, index, fsync)?;
         files::prepare_placeholder(&self.member_dir)?;
+        // The process may have ended between that note and the end.
+        let _may_be_missing = std::fs::remove_file(self.member_dir.join(notes::GIVEN_UP_FILE));
         self.database_index.store(index, Relaxed);
-        self.database_bytes.store(log::len(database.path())?, Relaxed);
+        self.database_bytes.store(log::len(behind.as_ref().unwrap_or(&front).path())?, Relaxed);
         self.log_bytes.store(log.bytes_after(index)?, Relaxed);
-        Ok(EtcdFiles { database, log })
+        Ok(EtcdFiles { front, behind, snapshot_at_start: snapshot, log })
+    }
+
+    fn log_dir(&self) -> PathBuf {
+        self.member_dir.join(&self.record.log_dir)
+    }
+
+    /// Moves the data out of `snap/db` if they are still there, without copying them. `describe` gives the
+    /// snapshot at an entry; without that, the next renewal does this. Call it after [`Self::resume`]. Blocking.
+    pub fn place_stand_in(&self, describe: impl FnOnce(u64) -> Option<RaftSnapshot>) {
+        if self.has_stand_in.load(Relaxed) {
+            return;
+        }
+        let index = self.database_index.load(Relaxed);
+        let snapshot = describe(index);
+        self.with_files(|files| {
+            if files.behind.is_none() && files.snapshot_at_start == index {
+                files::link_database(&self.member_dir, index)?;
+            } else if files.behind.is_none() {
+                let Some(snapshot) = snapshot else { return Ok(()) };
+                files::write_description(&self.member_dir, &snapshot)?;
+                files::link_database(&self.member_dir, index)?;
+                files.log.mark(&snapshot)?;
+            }
+            let former =
+                std::mem::replace(&mut files.front, files::place_stand_in(&self.member_dir)?);
+            files.behind.get_or_insert(former);
+            self.has_stand_in.store(true, Relaxed);
+            Ok(())
+        });
     }
 
     /// The entry up to which etcd's log is known to be committed, and so to agree with any other.
@@ -205,28 +258,48 @@ impl RollbackWindow {
 
     /// The last entry of etcd's log at the takeover.
     pub fn opened_at(&self) -> u64 {
-        self.record.lock().opened_at
+        self.record.opened_at
     }
 
-    /// When this member last knew of a running etcd, if only its own. Unit: milliseconds since 1970.
-    pub fn etcd_seen_ms(&self) -> u64 {
-        self.record.lock().etcd_seen_ms
+    /// Why this member has given the window up, if it has.
+    pub fn given_up(&self) -> Option<GivenUp> {
+        self.given_up_by(self.end.get()?)
     }
 
-    /// Keeps a later such time for the next start. Blocking.
-    ///
-    /// # Errors
-    /// It cannot be written.
-    pub fn keep_etcd_seen(&self, etcd_seen_ms: u64) -> Result<(), OpenError> {
-        // A record that came back after the end would outlive etcd's files.
-        let _changing = self.changing_record.lock();
-        if !self.is_open() {
-            return Ok(());
+    fn given_up_by(&self, end: &WindowEnd) -> Option<GivenUp> {
+        let WindowEnd::GivenUp(reason) = end else { return None };
+        let reason = crate::backend::pin::with_real_paths(reason).into_owned();
+        Some(GivenUp { opened_at: self.opened_at(), reason })
+    }
+
+    /// When this member last knew of a running etcd, if only its own. The time in which it did not run is
+    /// left out, because only the clock could tell that.
+    pub fn etcd_seen(&self) -> Instant {
+        *self.etcd_seen.lock()
+    }
+
+    /// Notes that an etcd runs now.
+    pub fn see_etcd(&self) {
+        *self.etcd_seen.lock() = Instant::now();
+    }
+
+    /// Keeps the time since then for the next start, if its file is more than `tolerance` off. Blocking.
+    fn note_time_within(&self, tolerance: Duration) {
+        let mut noted = self.noted_time.lock();
+        let time = self.etcd_seen().elapsed();
+        if self.is_open() && (time < *noted || time > *noted + tolerance) {
+            match notes::write_time(&self.member_dir, time) {
+                Ok(()) => *noted = time,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot note the time of the rollback window")
+                }
+            }
         }
-        let record = WindowRecord { etcd_seen_ms, ..self.record.lock().clone() };
-        replace_file(&self.member_dir.join(RECORD_FILE), &record.encode())?;
-        *self.record.lock() = record;
-        Ok(())
+    }
+
+    /// Keeps the time of the window for the next start, now and then. Blocking.
+    pub fn note_time(&self) {
+        self.note_time_within(TIME_NOTED_EVERY);
     }
 
     /// Whether the database should be renewed. `quota_flag` is etcd's `--quota-backend-bytes`.
@@ -239,7 +312,8 @@ impl RollbackWindow {
         let limit = LOG_BYTES_MIN.max(database / DATABASE_PER_LOG_BYTE);
         // etcd's pages may stay half empty.
         let may_outgrow = over_quota(quota_flag, database + 2 * log.max(new_rows)).is_some();
-        entries > 0 && (may_outgrow || log.max(entries * ENTRY_BYTES_MIN) > limit)
+        let is_long = log.max(entries * ENTRY_BYTES_MIN) > limit;
+        entries > 0 && (may_outgrow || is_long || !self.has_stand_in.load(Relaxed))
     }
 
     /// The free space below which a member gives its window up, because clients would soon be refused.
@@ -302,16 +376,17 @@ impl RollbackWindow {
         };
         let replaced = self.with_files(|files| {
             files.log.mark(&snapshot)?;
-            files::place_database(&database)?;
-            Ok(std::mem::replace(&mut files.database, database))
+            if !self.has_stand_in.swap(true, Relaxed) {
+                files.front = files::place_stand_in(&self.member_dir)?;
+            }
+            Ok(files.behind.replace(database))
         });
         if replaced.is_some() {
             self.database_index.store(index, Relaxed);
             self.database_bytes.store(total_bytes, Relaxed);
             self.log_bytes.fetch_sub(log_bytes, Relaxed);
             self.row_bytes.store(row_bytes, Relaxed);
-            let log_dir = self.member_dir.join(&self.record.lock().log_dir);
-            if let Err(error) = files::remove_before(&self.member_dir, &log_dir, &snapshot) {
+            if let Err(error) = files::remove_before(&self.member_dir, &self.log_dir(), &snapshot) {
                 self.end(WindowEnd::GivenUp(error.to_string()));
             }
         }
@@ -347,8 +422,16 @@ impl RollbackWindow {
                 tracing::error!(%error, "fatal: cannot keep etcd from starting on outdated files");
                 std::process::abort();
             }
+            self.note_end(&why);
             why
         });
+    }
+
+    /// Lets later starts say that the window was given up. Blocking.
+    fn note_end(&self, end: &WindowEnd) {
+        if let Some(Err(error)) = self.given_up_by(end).map(|it| it.write(&self.member_dir)) {
+            tracing::debug!(%error, "cannot note that the rollback window was given up");
+        }
     }
 
     /// After the end, removes etcd's files. Blocking.
@@ -359,12 +442,16 @@ impl RollbackWindow {
         assert!(!self.is_open(), "etcd needs its files");
         self.release();
         *self.changes.lock() = Vec::new();
-        let _changing = self.changing_record.lock();
-        close_window(&self.member_dir)
+        let _no_time_is_noted = self.noted_time.lock();
+        close_window(&self.member_dir)?;
+        // A full disk has room for it only now.
+        self.ended().into_iter().for_each(|end| self.note_end(end));
+        Ok(())
     }
 
     /// Unlocks etcd's files. Call this once Kelson's log is closed.
     pub fn release(&self) {
+        self.note_time_within(Duration::from_secs(1));
         let files = self.files.lock().take();
         // Outside the lock, because closing a large file that has no name takes long.
         drop(files);

@@ -20,7 +20,7 @@ use kelson_api::etcdserverpb::{
 };
 use kelson_api::{Error, Message};
 
-use crate::base::types::{AuthRows, Delta, MetaChange};
+use crate::base::types::{AuthRows, Delta, MetaChange, Rules};
 use rights::Rights;
 
 /// Name of the user and of the role with all permissions.
@@ -287,15 +287,32 @@ impl Auth {
         let is_same = |known: &Permission| {
             known.key == permission.key && known.range_end == permission.range_end
         };
-        match role.key_permission.iter().position(is_same) {
-            Some(at) => role.key_permission[at] = permission,
-            None => {
-                let at = role.key_permission.partition_point(|known| known.key <= permission.key);
-                role.key_permission.insert(at, permission);
-            }
+        let all = &mut role.key_permission;
+        // etcd looks only at the first permission with this key, and otherwise adds one.
+        let candidates = all.iter_mut().filter(|known| known.key == permission.key);
+        let candidates = candidates.take(if delta.rules == Rules::Etcd { 1 } else { usize::MAX });
+        let same = Vec::from_iter(candidates.filter(|known| is_same(known)));
+        if same.is_empty() {
+            all.insert(all.partition_point(|known| known.key <= permission.key), permission);
+        } else {
+            same.into_iter().for_each(|known| known.perm_type = permission.perm_type);
         }
         self.put_role(delta, role);
         Ok(())
+    }
+
+    /// Whether etcd may leave the role a right that this grant withdraws. Which of several permissions with the
+    /// same key it replaces depends on their order, and it sorts them unstably.
+    pub(crate) fn etcd_may_not_narrow(&self, request: &AuthRoleGrantPermissionRequest) -> bool {
+        let (Some(role), Some(new)) = (self.roles.get(&request.name), &request.perm) else {
+            return false;
+        };
+        let with_key = || role.key_permission.iter().filter(|known| known.key == new.key);
+        let is_narrowed = |known: &Permission| {
+            known.range_end == new.range_end
+                && ![known.perm_type, permission::Type::Readwrite as i32].contains(&new.perm_type)
+        };
+        with_key().count() > 1 && with_key().any(is_narrowed)
     }
 
     fn revoke_permission(

@@ -63,8 +63,8 @@ fn start(data_dir: &Path) -> Result<Member, String> {
     let dir = DataDir::open(data_dir).map_err(|error| text(&error))?;
     let log = LogOptions::new(dir.wal_dir(), dir.storage_uuid());
     let log = Log::open(LogOptions { segment_bytes: 64 << 10, ..log });
-    let OpenedLog { log, vote, purged, last, .. } = log.map_err(|error| text(&error))?;
-    let options = Options { log_purged: purged, ..Options::new(data_dir) };
+    let OpenedLog { log, vote, last, .. } = log.map_err(|error| text(&error))?;
+    let options = Options::new(data_dir);
     let opened = kelson_storage::open(&options, log.durable());
     let (mut store, reader) = opened.map_err(|error| text(&error))?;
     for index in store.applied().index + 1..=last.index {

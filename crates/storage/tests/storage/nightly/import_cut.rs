@@ -15,7 +15,7 @@ use kelson_api::etcdserverpb::{AuthRoleAddRequest, AuthUserAddRequest, Member};
 use kelson_api::{Message, command::command::Op};
 use kelson_storage::etcd::{Database, ImportPlan, NewClusterSpec, Takeover, export, import};
 use kelson_storage::log::{Log, LogOptions};
-use kelson_storage::offline::{examine, open_stopped};
+use kelson_storage::offline::open_stopped;
 use kelson_storage::{Identity, LogId};
 use tempfile::TempDir;
 
@@ -91,8 +91,8 @@ fn take_over(data_dir: &Path) -> Option<u64> {
 /// checkpoint.
 fn contents(data_dir: &Path) -> String {
     let part = data_dir.join("import.part");
-    let summary = examine(&part).unwrap().unwrap();
-    assert_ne!(summary.applied, LogId::default());
+    let applied = support::applied_in(&part);
+    assert_ne!(applied, LogId::default());
     let member = open_stopped(&part).unwrap();
     // A snapshot has the rows and all tables.
     let chunks = member.reader.snapshot().unwrap().chunks.map(|chunk| chunk.unwrap());
@@ -102,7 +102,7 @@ fn contents(data_dir: &Path) -> String {
     let hash = member.reader.hash_kv(0).unwrap();
     let members = member.reader.members();
     let members: Vec<_> = members.iter().map(Message::encode_to_vec).collect();
-    format!("{summary:?} {hash:?} {bytes} bytes {sum:08x} {members:?}")
+    format!("{applied:?} {hash:?} {bytes} bytes {sum:08x} {members:?}")
 }
 
 /// Runs the test `name` of this file in a process that is killed before its `nth` call of this kind

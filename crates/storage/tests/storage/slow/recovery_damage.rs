@@ -1,6 +1,5 @@
-//! Damages every file of the state in several ways. The member must then give correct answers or
-//! refuse to start with a clear message, but never give wrong answers or hang. If the log has all
-//! entries, the state is set aside and rebuilt. Otherwise the member refuses to start.
+//! Damages every file of the state in several ways. The store must then give correct answers or report the
+//! damage, but never give wrong answers or hang.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail loudly")]
 
@@ -11,7 +10,9 @@ use kelson_api::command::Command;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::{CompactionRequest, LeaseGrantRequest};
 use kelson_storage::log::DurableIndex;
-use kelson_storage::{DataDir, HashKv, LogId, OpenError, Options, Reader, Store, StoreMaintenance};
+use kelson_storage::{
+    DataDir, HashKv, LogId, OpenError, Options, Reader, Store, StoreMaintenance, repair,
+};
 
 use crate::support::{delete_op, put_op};
 
@@ -128,7 +129,6 @@ fn every_damage_to_every_file_is_survived_or_refused() {
     let state = whole.join("member/state");
     let mut intact = 0;
     let mut rebuilt = 0;
-    let mut refused = 0;
     for file in files(&state) {
         let length = usize::try_from(fs::metadata(&file).unwrap().len()).unwrap();
         let name = file.strip_prefix(&whole).unwrap().to_owned();
@@ -138,73 +138,39 @@ fn every_damage_to_every_file_is_survived_or_refused() {
             continue;
         }
         for (kind, damage) in damages(length) {
-            for log_purged in [LogId::default(), LogId { term: 1, index: ENTRIES }] {
-                let dir = temp.path().join("damaged");
-                copy(&whole, &dir);
-                damage(&dir.join(&name));
-                let what =
-                    format!("{}: {kind}, log gone up to {}", name.display(), log_purged.index);
-                match open(&Options { log_purged, ..options(&dir) }) {
-                    Ok((mut store, reader)) => {
-                        let is_set_aside = dir.join("member/state.bad-1").exists();
-                        assert!(log_purged.index == 0 || !is_set_aside, "{what}");
-                        // Without its newest metadata log, the database is at an earlier
-                        // checkpoint.
-                        let is_earlier = name.to_string_lossy().contains("metadata/log_");
-                        // Without CURRENT, the state counts as never completed and is rebuilt from
-                        // the log.
-                        let is_new = name.ends_with("CURRENT");
-                        // A slab may hold only replaced pages. The answers below show whether it did.
-                        let may_miss = is_earlier || is_new || length == 0 || is_slab;
-                        let is_noticed = is_set_aside || kind != "missing" || may_miss;
-                        assert!(is_noticed, "{what}");
-                        *(if is_set_aside { &mut rebuilt } else { &mut intact }) += 1;
-                        replay(&mut store, ENTRIES);
-                        assert_eq!(answers(&reader), right, "{what}");
-                        store.shutdown();
-                    }
-                    Err(error) => {
-                        let text = error.to_string();
-                        assert!(log_purged.index > 0, "{what}: {text}");
-                        assert!(text.contains("state"), "names the place: {text}");
-                        assert!(
-                            text.contains("delete its data directory"),
-                            "says what to do: {text}"
-                        );
-                        assert!(!dir.join("member/state.bad-1").exists(), "left alone");
-                        refused += 1;
-                    }
-                }
-                fs::remove_dir_all(&dir).unwrap();
-            }
+            let dir = temp.path().join("damaged");
+            copy(&whole, &dir);
+            damage(&dir.join(&name));
+            let what = format!("{}: {kind}", name.display());
+            let (mut store, reader, is_set_aside) = open_or_set_aside(&dir);
+            // Without its newest metadata log, the database is at an earlier checkpoint.
+            let is_earlier = name.to_string_lossy().contains("metadata/log_");
+            // A slab may hold only replaced pages. The answers below show whether it did.
+            let may_miss = is_earlier || length == 0 || is_slab;
+            assert!(is_set_aside || kind != "missing" || may_miss, "{what}");
+            *(if is_set_aside { &mut rebuilt } else { &mut intact }) += 1;
+            replay(&mut store, ENTRIES);
+            assert_eq!(answers(&reader), right, "{what}");
+            store.shutdown();
+            fs::remove_dir_all(&dir).unwrap();
         }
     }
-    assert!(rebuilt > 5 && refused > 5, "{intact} intact, {rebuilt} rebuilt, {refused} refused");
+    assert!(rebuilt > 5, "{intact} intact, {rebuilt} rebuilt");
 }
 
-#[test]
-fn a_missing_state_is_rebuilt_only_from_a_whole_log() {
-    let temp = tempfile::tempdir().unwrap();
-    let right = make(temp.path());
-    fs::remove_dir_all(temp.path().join("member/state")).unwrap();
-    let log_purged = LogId { term: 1, index: 1 };
-    let refusal = open(&Options { log_purged, ..options(temp.path()) }).err().unwrap().to_string();
-    assert!(refusal.contains("missing"), "{refusal}");
-    let (mut store, reader) = open(&options(temp.path())).unwrap();
-    replay(&mut store, ENTRIES);
-    assert_eq!(answers(&reader), right);
-    store.shutdown();
-}
-
-#[test]
-fn a_state_that_ends_before_the_log_begins_is_refused() {
-    let temp = tempfile::tempdir().unwrap();
-    make(temp.path());
-    let log_purged = LogId { term: 1, index: ENTRIES + 1 };
-    let refusal = open(&Options { log_purged, ..options(temp.path()) }).err().unwrap().to_string();
-    assert!(refusal.contains(&format!("ends at entry {ENTRIES}")), "{refusal}");
-    // A data directory that was copied while the member ran looks like this.
-    assert!(refusal.contains("etcdctl snapshot save"), "{refusal}");
+/// What a member with a whole log does. Also returns whether the state was damaged.
+fn open_or_set_aside(dir: &Path) -> (Store, Reader, bool) {
+    match open(&options(dir)) {
+        Ok((store, reader)) => (store, reader, false),
+        Err(error) => {
+            assert!(matches!(error, OpenError::Damaged { .. }), "{error}");
+            assert!(error.to_string().contains("state"), "names the place: {error}");
+            let aside = repair::set_aside(&DataDir::open(dir).unwrap()).unwrap();
+            assert_eq!(aside, Some(dir.join("member/state.bad-1")));
+            let (store, reader) = open(&options(dir)).unwrap();
+            (store, reader, true)
+        }
+    }
 }
 
 #[test]
@@ -213,9 +179,9 @@ fn a_state_that_lost_its_name_is_kept_and_rebuilt() {
     let right = make(temp.path());
     // A generation has no effect if CURRENT does not name it.
     fs::remove_file(temp.path().join("member/state/CURRENT")).unwrap();
-    let (mut store, reader) = open(&options(temp.path())).unwrap();
+    let (mut store, reader, is_set_aside) = open_or_set_aside(temp.path());
     assert_eq!(store.applied(), LogId::default());
-    assert!(temp.path().join("member/state.bad-1").exists(), "it held entries");
+    assert!(is_set_aside, "it held entries");
     replay(&mut store, ENTRIES);
     assert_eq!(answers(&reader), right);
     store.shutdown();

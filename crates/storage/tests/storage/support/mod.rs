@@ -205,3 +205,14 @@ pub(crate) fn revoke_op(id: i64) -> Op {
 pub(crate) fn get(key: &str, range_end: &str) -> RangeRequest {
     RangeRequest { key: bytes(key), range_end: bytes(range_end), ..RangeRequest::default() }
 }
+
+/// The last entry of a state that is not open.
+pub(crate) fn applied_in(data_dir: &Path) -> LogId {
+    let options = Options::new(data_dir);
+    let found = kelson_storage::FoundState::read(
+        &data_dir.join("member"),
+        &options,
+        kelson_storage::Depth::Values,
+    );
+    found.expect("it reads").checkpoint().expect("it has one").applied
+}

@@ -9,7 +9,7 @@ use kelson_testkit::{eventually, retry};
 use kelson_tests::binaries::kelson_binary;
 use kelson_tests::image::{Image, Kind};
 use kelson_tests::metrics::metrics_at;
-use kelson_tests::tools::{copy_dir, kelson, run, temp_dir};
+use kelson_tests::tools::{assert_contains, copy_dir, kelson, peer, run, temp_dir};
 
 use crate::mixed::{Mixed, etcd};
 
@@ -66,7 +66,7 @@ impl Mixed {
         fs::write(&file, value).expect("writes");
         let put = format!(
             "exec {} --endpoints={} {} put large/$0 <{}",
-            kelson_tests::tools::peer("etcdctl").display(),
+            peer("etcdctl").display(),
             self.cluster.endpoint(member),
             self.user.join(" "),
             file.display()
@@ -178,6 +178,9 @@ fn data_that_outgrow_etcds_quota_end_the_window_and_not_the_writes() {
         "{said}"
     );
     mixed.assert_etcd_fails(0);
+    assert_eq!(mixed.metric(0, "kelson_rollback_given_up"), 1.0, "after a restart, too");
+    mixed.kelson(0, &["finalize"]).ok();
+    eventually("nobody wants it", || mixed.metric(0, "kelson_rollback_given_up") == 0.0);
 }
 
 #[test]
@@ -218,13 +221,9 @@ fn a_disk_that_fills_up_ends_the_window_and_not_the_writes() {
 fn what_would_leave_etcds_files_behind_ends_the_window_first() {
     let mut mixed = Mixed::start("3.7", 1, &[]);
     let dir = mixed.cluster.data_dir(0);
-    let ways: [&dyn Fn(&mut Mixed); 4] = [
+    let ways: [&dyn Fn(&mut Mixed); 3] = [
         &|mixed| mixed.cluster.spawn_with(0, &["--rollback-window=off".into()]),
         &|mixed| mixed.cluster.spawn_with(0, &["--force-new-cluster".into()]),
-        &|mixed| {
-            fs::remove_file(dir.join("member/rollback-window")).expect("removes");
-            mixed.cluster.spawn(0);
-        },
         &|mixed| {
             fs::write(dir.join("member/snap/db"), "damaged").expect("writes");
             mixed.cluster.spawn(0);
@@ -326,4 +325,138 @@ fn a_log_of_etcd_that_has_lost_its_end_is_repaired() {
     assert!(mixed.has_window(0));
     mixed.roll_back_in_window(0);
     assert_eq!(mixed.json(0, &["get", "key", "--prefix"])["count"], 30);
+}
+
+#[test]
+fn samples_of_windows_open_with_both_binaries() {
+    for name in ["7275a2ae", "stand-in"] {
+        let mut mixed = Mixed::of(Cluster::reserved(&kelson_binary(), 1), "3.7", 1);
+        let dir = mixed.cluster.data_dir(0);
+        let sample =
+            kelson_tests::binaries::root().join(format!("tests/samples/window-{name}.tar.gz"));
+        mixed.cluster.members[0].initial = None;
+        for binaries in [vec![etcd("3.7")], vec![kelson_binary(), etcd("3.7")]] {
+            drop(fs::remove_dir_all(&dir));
+            fs::create_dir(&dir).expect("creates");
+            run("tar".as_ref(), ["-xf".as_ref(), sample.as_path(), "-C".as_ref(), &dir]).ok();
+            for binary in binaries {
+                mixed.cluster.spawn_as(0, &binary);
+                mixed.wait_healthy(0);
+                assert_eq!(
+                    mixed.ctl(0, &["get", "", "--prefix"]),
+                    "before\n1\nwithin\n1\n",
+                    "{name}"
+                );
+                mixed.cluster.kill(0);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_start_that_fails_keeps_etcds_files_and_names_the_old_binary() {
+    let mut mixed = Mixed::start("3.7", 1, &[]);
+    mixed.migrate(0);
+    mixed.ctl(0, &["put", "by", "Kelson"]);
+    mixed.cluster.stop(0);
+    fs::write(mixed.cluster.data_dir(0).join("member/state/CURRENT"), "damaged").expect("writes");
+    for flag in ["--force-new-cluster", "--rollback-window=off", "--auto-heal"] {
+        mixed.cluster.spawn_with(0, &[flag.to_owned()]);
+        let log = mixed.cluster.expect_exit(0, 1);
+        assert_contains(log.lines().last().expect("a line"), "start the old binary, etcd 3.7");
+    }
+    let dir = mixed.cluster.data_flag(0);
+    for words in [&["check"][..], &["import"], &["recover", "--survivor", "--yes"]] {
+        assert_contains(kelson([words, &[&dir]].concat()).failure(1), "start the old binary");
+    }
+    mixed.put_etcd_back(0);
+    mixed.wait_healthy(0);
+    mixed.migrate(0);
+    assert_eq!(mixed.ctl(0, &["get", "by"]), "by\nKelson\n");
+}
+
+#[test]
+fn the_database_file_restores_no_old_data_and_a_snapshot_in_its_place_survives() {
+    let mut mixed = Mixed::start("3.7", 1, &[]);
+    mixed.migrate(0);
+    let dir = mixed.cluster.dir().to_owned();
+    let database = mixed.cluster.data_dir(0).join("member/snap/db");
+    let [copy, snapshot, target] =
+        ["copy", "snapshot", "target"].map(|name| dir.join(name).display().to_string());
+    fs::copy(&database, &copy).expect("copies");
+    for tool in [kelson_binary(), peer("etcdutl")] {
+        let said =
+            run(&tool, ["snapshot", "restore", &copy, "--skip-hash-check", "--data-dir", &target]);
+        assert!(said.code != Some(0) && said.err.contains("no backup"), "{said:?}");
+    }
+    mixed.ctl(0, &["snapshot", "save", &snapshot]);
+    mixed.cluster.stop(0);
+    fs::copy(&snapshot, &database).expect("copies");
+    mixed.cluster.spawn(0);
+    assert_contains(mixed.cluster.expect_exit(0, 1), "kelson snapshot restore");
+    assert_eq!(fs::read(database).expect("reads"), fs::read(snapshot).expect("reads"));
+}
+
+#[test]
+fn a_forced_etcd_has_the_last_write_and_refused_requests_keep_it_startable() {
+    let mut mixed = Mixed::start("3.5", 1, &[]);
+    mixed.migrate(0);
+    let refusal = |words: &[&str]| mixed.try_ctl(0, words).failure(1);
+    assert_contains(refusal(&["role", "add", &"r".repeat(32_769)]), "at most 32768 bytes");
+    assert_contains(
+        refusal(&["member", "add", "b", "--peer-urls=http://127.0.0.1:1"]),
+        "--learner",
+    );
+    mixed.ctl(0, &["role", "add", "app"]);
+    let grant = ["role", "grant-permission", "app"];
+    for range in [&["a"][..], &["a", "b"]] {
+        mixed.ctl(0, &[&grant[..], &["readwrite"], range].concat());
+    }
+    assert_contains(refusal(&[&grant[..], &["read", "a", "b"]].concat()), "revoke it");
+    let version = kelson_testkit::http::http_get(mixed.cluster.members[0].peer_port, "/version");
+    assert_contains(version.expect("it answers").1, format!(r#""etcdserver":"{}."#, mixed.release));
+    mixed.ctl(0, &["put", "last", "write"]);
+    mixed.cluster.stop(0);
+    mixed.cluster.become_of(&etcd(mixed.release));
+    mixed.cluster.spawn_with(0, &["--force-new-cluster".to_owned()]);
+    mixed.wait_healthy(0);
+    assert_eq!(mixed.ctl(0, &["get", "last"]), "last\nwrite\n");
+}
+
+#[test]
+fn keys_of_the_v2_api_are_refused_until_they_are_deleted() {
+    let mut cluster = Cluster::start(&peer("etcd-3.5"), 1, "http", &["--enable-v2".to_owned()]);
+    let port = cluster.client_port(0);
+    let ask = |method| {
+        kelson_testkit::http::ask(port, method, "/v2/keys/only?value=copy", "").expect("answers")
+    };
+    ask("PUT");
+    cluster.stop(0);
+    let before = kelson_tests::tools::files(&cluster.data_dir(0));
+    cluster.spawn_as(0, &kelson_binary());
+    assert_contains(cluster.expect_exit(0, 1), "keys of the v2 API");
+    assert!(kelson_tests::tools::files(&cluster.data_dir(0)) == before);
+    cluster.spawn_as(0, &peer("etcd-3.5"));
+    cluster.wait_ready(0);
+    ask("DELETE");
+    cluster.stop(0);
+    cluster.spawn_as(0, &kelson_binary());
+    cluster.wait_ready(0);
+}
+
+#[test]
+fn the_end_of_a_window_waits_for_a_check_of_the_state() {
+    let mut mixed = Mixed::start("3.7", 1, &[]);
+    mixed.write_mib(0, 1, 1);
+    let value = mixed.ctl(0, &["get", "large/0"]);
+    mixed.migrate(0);
+    let mut files =
+        kelson_tests::tools::files_below(&mixed.cluster.data_dir(0).join("member/state"));
+    files.retain(|path| path.to_string_lossy().contains("/values/"));
+    let file = fs::File::options().write(true).open(&files[0]);
+    file.and_then(|file| file.write_all_at(&[0x55; 16], 100_000)).expect("damages");
+    mixed.kelson(0, &["finalize"]);
+    assert_contains(mixed.cluster.expect_exit(0, 1), "start the old binary");
+    mixed.put_etcd_back(0);
+    assert!(mixed.ctl(0, &["get", "large/0"]) == value);
 }

@@ -34,8 +34,9 @@ fn values_that_a_put_keeps_count_like_new_ones() {
 }
 
 #[test]
-fn a_member_without_room_for_two_states_replaces_its_own_once() {
-    let mut image = Image::new(Kind::Ext4, 200);
+fn a_member_without_room_for_two_states_keeps_its_own_until_it_has_that() {
+    let mut image = Image::new(Kind::Ext4, 500);
+    let filler = image.mount_point().join("filler");
     let setups = vec![MemberSetup::default(), MemberSetup::default(), setup(&image)];
     let flags =
         ["--snapshot-catchup-entries=10", "--backend-batch-interval=100ms"].map(str::to_owned);
@@ -55,12 +56,19 @@ fn a_member_without_room_for_two_states_replaces_its_own_once() {
                 .await
                 .expect("a compaction");
         }
+        let free =
+            kelson_storage::DiskSpace::of(&image.mount_point()).expect("it is mounted").free_bytes;
+        let file = std::fs::File::create(&filler).expect("creates");
+        rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, free - (80 << 20))
+            .expect("fills");
         cluster.spawn(2);
+        cluster.wait_for_log(2, "MiB more on its disk to catch up");
+        let kept = kelson_tests::tools::bytes_below(&cluster.data_dir(2).join("member/state"));
+        assert!(kept >= 90 << 20, "{kept}");
+        std::fs::remove_file(&filler).expect("removes");
         eventually_async("it has caught up", async || has(&cluster, 2, "missed").await).await;
         put(&cluster, 0, "later", 1).await.expect("a put");
         eventually_async("it follows", async || has(&cluster, 2, "later").await).await;
-        let log = cluster.log(2);
-        assert_eq!(log.matches("removing the state to make room").count(), 1);
     });
     drop(cluster);
     image.unmount();

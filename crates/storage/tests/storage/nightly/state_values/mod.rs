@@ -369,7 +369,12 @@ fn a_command_that_nobody_waits_for_reads_no_values() {
         let mut fixture = Fixture::with(only_keys);
         fill(&mut fixture, &mut Rng::with_seed(1), 0..20);
         let id = LogId { term: 1, index: fixture.index + 1 };
-        fixture.store.as_mut().unwrap().apply_for(id, &commands, |_| is_awaited).unwrap();
+        fixture
+            .store
+            .as_mut()
+            .unwrap()
+            .apply_for(id, &commands, kelson_storage::Rules::Kelson, |_| is_awaited)
+            .unwrap();
         (fixture.disk_reads(), fixture.reader.hash_kv(0).unwrap())
     });
     assert_eq!((reads, no_reads, hash), (40, 0, same_hash));
@@ -453,7 +458,7 @@ fn values_that_a_start_has_skipped_get_addresses_as_far_as_these_fit() {
 fn damage_that_a_start_has_skipped_ends_the_process_and_the_next_start_finds_it() {
     const DIR: &str = "KELSON_TEST_DIR";
     let open = |dir: &Path| {
-        let mut options = Options { log_purged: LogId { term: 1, index: 1 }, ..Options::new(dir) };
+        let mut options = Options::new(dir);
         small(&mut options);
         kelson_storage::open(&options, DurableIndex::manual(u64::MAX).0)
     };

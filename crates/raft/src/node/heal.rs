@@ -12,14 +12,15 @@ use kelson_api::Message;
 use kelson_api::peer::peer_client::PeerClient;
 use kelson_api::peer::side_client::SideClient;
 use kelson_api::peer::{DescribeRequest, ReplaceRequest};
-use kelson_raft::{Node, NodeConfig, RollbackSettings, StartError, channel_to, replace_member};
-use kelson_storage::{DataDir, Identity, Reader, check_movable, offline};
+use kelson_storage::{Identity, check_movable};
 
-use super::notify;
+use crate::core::config::NodeConfig;
+use crate::core::connect::channel_to;
+use crate::core::error::StartError;
+use crate::membership::join::other_member_urls;
+use crate::offline::gather::{Found, HEALING_FILE};
+use crate::offline::recover::replace_member;
 
-/// Holds the request from before the removal until the next successful start. Without it, a member
-/// that an interrupted attempt has removed would look like one that the operator has removed.
-const REQUEST_FILE: &str = "healing";
 /// Most sets of damaged files. A disk that damages more needs a person.
 const ASIDE_MAX: u32 = 3;
 /// How long the others are asked. They must have been connected for five seconds.
@@ -29,47 +30,46 @@ const RETRY: Duration = Duration::from_millis(500);
 
 type Failure = Box<dyn Error + Send + Sync>;
 
-/// Starts the member. If `may_heal` and its data are damaged, it starts as a new member.
-pub(super) async fn start(
-    config: NodeConfig,
-    may_heal: bool,
-    rollback: RollbackSettings,
-) -> Result<(Node, Reader), StartError> {
-    let mut started = Node::start_with_rollback(config.clone(), rollback).await;
-    if !may_heal {
-        return started;
-    }
-    let request_file = config.data_dir.join(REQUEST_FILE);
-    if let Err(damage) = &started {
-        let is_outside = matches!(damage, StartError::Removed(_) | StartError::OtherCluster(_));
-        if damage.is_data_loss() || is_outside && request_file.exists() {
-            tracing::warn!(%damage, "asking the other members to replace this one");
-            match heal(&config, damage.member()).await {
-                Ok(()) => started = Node::start_with_rollback(config, rollback).await,
-                Err(error) => tracing::error!(%error, "this member cannot heal itself"),
-            }
-        }
-    }
-    if started.is_ok()
-        && let Err(error) = fs::remove_file(&request_file)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        tracing::warn!(%error, path = %request_file.display(), "cannot remove a file");
-    }
-    started
+/// Has this member replaced. If that fails, returns `loss`, which is why it cannot start.
+pub(super) async fn heal(
+    config: &NodeConfig,
+    found: Found,
+    loss: StartError,
+) -> Result<(), StartError> {
+    tracing::warn!(damage = %loss, "asking the other members to replace this one");
+    // The flags of the first member of a cluster often name only itself.
+    let stored = found.summary().into_iter().flat_map(|state| &state.members);
+    let stored =
+        stored.flat_map(|member| member.peer_ur_ls.clone()).chain(found.other_urls.clone());
+    let mut urls = Vec::from_iter(stored.chain(other_member_urls(config)));
+    urls.retain(|url| !config.advertise_peer_urls.contains(url));
+    tokio::task::spawn_blocking(|| drop(found)).await?;
+    replace(config, &urls, loss.member().filter(|id| *id != 0)).await.map_err(|error| {
+        tracing::error!(%error, "this member cannot heal itself");
+        loss
+    })
 }
 
-async fn heal(config: &NodeConfig, old_id: Option<u64>) -> Result<(), Failure> {
+/// Call this when the member has started.
+pub(super) fn forget_request(config: &NodeConfig) {
+    let path = config.data_dir.join(HEALING_FILE);
+    if let Err(error) = fs::remove_file(&path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, path = %path.display(), "cannot remove a file");
+    }
+}
+
+async fn replace(config: &NodeConfig, urls: &[String], old_id: Option<u64>) -> Result<(), Failure> {
     check_movable(&config.data_dir)?;
     let aside = unused_dir(&config.data_dir)?;
-    let urls = tokio::task::block_in_place(|| other_urls(config));
     let until = Instant::now() + TIMEOUT;
     for url in urls.iter().cycle() {
-        notify::extend_start("asking the other members to replace this one");
+        (config.start_report)("asking the other members to replace this one");
         let answer = tokio::time::timeout(ANSWER_TIME, ask(config, url, old_id)).await;
         match answer.unwrap_or_else(|late| Err(late.into())) {
             Ok(identity) => {
-                tokio::task::block_in_place(|| replace_member(&config.data_dir, &aside, identity))?;
+                kelson_storage::blocking(|| replace_member(&config.data_dir, &aside, identity))?;
                 tracing::warn!(
                     "local-member-id" = format!("{:x}", identity.member_id),
                     "old-files" = %aside.display(),
@@ -84,16 +84,6 @@ async fn heal(config: &NodeConfig, old_id: Option<u64>) -> Result<(), Failure> {
         }
     }
     Err("neither its data nor --initial-cluster name another member".into())
-}
-
-/// The peer URLs of the others. The flags of the first member of a cluster often name only itself.
-fn other_urls(config: &NodeConfig) -> Vec<String> {
-    let state = DataDir::open_existing(&config.data_dir)
-        .and_then(|_lock| offline::examine(&config.data_dir));
-    let stored = state.ok().flatten().into_iter().flat_map(|state| state.members);
-    let flagged = config.initial_cluster.iter().flat_map(|(_, urls)| urls.clone());
-    let all = stored.flat_map(|member| member.peer_ur_ls).chain(flagged);
-    all.filter(|url| !config.advertise_peer_urls.contains(url)).collect()
 }
 
 /// Asks one member for the replacement.
@@ -127,14 +117,14 @@ async fn ask(config: &NodeConfig, url: &str, old_id: Option<u64>) -> Result<Iden
 }
 
 fn saved_request(data_dir: &Path) -> Result<Option<ReplaceRequest>, Failure> {
-    match fs::read(data_dir.join(REQUEST_FILE)) {
+    match fs::read(data_dir.join(HEALING_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         bytes => Ok(Some(ReplaceRequest::decode(&bytes?[..])?)),
     }
 }
 
 fn save_request(data_dir: &Path, request: &ReplaceRequest) -> io::Result<()> {
-    let path = data_dir.join(REQUEST_FILE);
+    let path = data_dir.join(HEALING_FILE);
     let draft = path.with_extension("tmp");
     let mut file = File::create(&draft)?;
     file.write_all(&request.encode_to_vec())?;

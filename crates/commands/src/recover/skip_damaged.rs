@@ -1,0 +1,89 @@
+//! `kelson recover --survivor --skip-damaged`: makes a survivor of what can be read of a damaged member. It is
+//! built beside that member, and takes its place in one step. The damaged files are kept.
+
+use std::path::Path;
+
+use kelson_raft::PeerAnswer;
+use kelson_storage::{check_movable, place_member};
+use tokio::runtime::Runtime;
+
+use super::args::Flags;
+use super::inspect::{Inspection, name};
+use super::rejoin::unused_dir;
+use super::survivor::{confirm, go_on_alone, next_steps};
+use crate::ctl::Failure;
+use crate::tools::losses::salvage;
+
+/// Returns false if the member needs none of this.
+pub(super) fn recover(
+    flags: Flags<'_>,
+    dirs: &[String],
+    runtime: &Runtime,
+) -> Result<bool, Failure> {
+    let [dir] = dirs else { return Err(Failure::error("--skip-damaged takes one --data-dir")) };
+    let path = Path::new(dir);
+    check_movable(path).map_err(|error| Failure::error(format!("{error}: use `kelson export`")))?;
+    let draft = path.join("skip.part");
+    let _may_be_missing = std::fs::remove_dir_all(&draft);
+    let built = build(flags, path, &draft, runtime);
+    let Ok(Built::Survivor(next_steps)) = built else {
+        let _may_be_missing = std::fs::remove_dir_all(&draft);
+        return built.map(|built| built != Built::NotNeeded);
+    };
+    // The damaged files must never have the name of a draft.
+    let copy = unused_dir(path, "before-skip")?;
+    std::fs::rename(draft, &copy)
+        .and_then(|()| std::fs::File::open(path)?.sync_all())
+        .map_err(Failure::error)?;
+    place_member(&copy, path).map_err(Failure::error)?;
+    eprintln!("Done. The damaged files are in {}, unchanged. {next_steps}", copy.display());
+    Ok(true)
+}
+
+#[derive(PartialEq, Eq)]
+enum Built {
+    NotNeeded,
+    DryRun,
+    /// With the operator's next steps.
+    Survivor(String),
+}
+
+fn build(flags: Flags<'_>, dir: &Path, copy: &Path, runtime: &Runtime) -> Result<Built, Failure> {
+    let Some(losses) = salvage(dir, copy).map_err(Failure::error)? else {
+        return Ok(Built::NotNeeded);
+    };
+    if losses.is_anonymous {
+        return Err(Failure::error(
+            "nothing was changed: the files do not tell which member this is; use another one, or `kelson \
+             export --skip-damaged`",
+        ));
+    }
+    let inspection = Inspection::at(flags, &[copy.display().to_string()], runtime)?;
+    if let Some((member, _)) =
+        inspection.others.iter().find(|(_, it)| matches!(it, PeerAnswer::Runs(_)))
+    {
+        return Err(Failure::error(format!(
+            "nothing was changed: {0} runs, so nothing has to be lost. Start this member as usual; if it \
+             refuses, use --rejoin, after {0} was made the survivor if it has no majority",
+            name(member)
+        )));
+    }
+    let found = &inspection.found[0];
+    let removed = Vec::from_iter(inspection.others.iter().map(|(member, _)| name(member)));
+    if !removed.is_empty() {
+        eprintln!(
+            "{} becomes the only member of its cluster. Removed for good: {}. If one of them is sound, make \
+             that one the survivor.",
+            found.name(),
+            removed.join(", ")
+        );
+    }
+    if flags.is_on("dry-run") {
+        return Ok(Built::DryRun);
+    }
+    if !flags.is_on("yes") {
+        confirm()?;
+    }
+    go_on_alone(flags, found)?;
+    Ok(Built::Survivor(next_steps(found)))
+}

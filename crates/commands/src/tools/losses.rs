@@ -1,0 +1,48 @@
+//! `--skip-damaged` of `recover` and `export`: makes the copy, and lists what it lacks.
+
+use std::path::Path;
+
+use kelson_raft::{Losses, StartError};
+
+use super::progress::report_io;
+
+/// Makes a member in `copy` of what can be read in `dir`. The lost keys go to standard output, one in each line,
+/// and all else to standard error. Returns `None` if nothing has to be skipped.
+pub(crate) fn salvage(dir: &Path, copy: &Path) -> Result<Option<Losses>, StartError> {
+    let Some(losses) = report_io(|| kelson_raft::salvage(dir, copy))? else {
+        eprintln!("Nothing has to be skipped.");
+        return Ok(None);
+    };
+    let Losses { damage, keys, unknown_changes, revisions, entries, log_ends_after, .. } = &losses;
+    damage.iter().for_each(|damage| eprintln!("damaged: {damage}"));
+    eprintln!("Keys whose values are lost, and which are left out: {}", keys.len());
+    keys.iter().for_each(|key| super::out(&format!("lost: {}\n", key.escape_ascii())));
+    if *unknown_changes > 0 {
+        let place = |(after, before): &(i64, Option<i64>)| match before {
+            Some(before) => format!("between revisions {after} and {before}"),
+            None => format!("after revision {after}"),
+        };
+        eprintln!(
+            "Changes that are lost with their keys: {unknown_changes}, {}. Those keys have an earlier value, \
+             or none.",
+            Vec::from_iter(revisions.iter().map(place)).join(", ")
+        );
+    }
+    for lost in entries {
+        let (first, last) = (lost.start(), lost.end());
+        eprintln!(
+            "Log entries {first} to {last} are lost with their keys. Later ones were applied."
+        );
+    }
+    if let Some(index) = log_ends_after {
+        eprintln!("Any write after log entry {index} is lost.");
+    }
+    eprintln!("The history of the keys is compacted.");
+    if losses.has_window {
+        eprintln!(
+            "warning: etcd's files of the rollback window are current: start the old binary instead, unless it \
+             has failed on them"
+        );
+    }
+    Ok(Some(losses))
+}

@@ -1,0 +1,73 @@
+//! Reads long values without the tree's records of their files, for a state that is damaged.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use bytes::Bytes;
+use rustix::io::Errno;
+
+use super::file::{ValueFile, path_of};
+use super::reader::{ValueReader, pointer_in};
+use crate::backend::keys;
+use crate::base::types::Row;
+
+/// What is left of a row.
+pub(crate) enum Rescued {
+    Whole(Row),
+    WithoutValue(Row),
+    Nothing,
+}
+
+/// The value files of one generation.
+pub(crate) struct LooseValues {
+    reader: ValueReader,
+    open: BTreeMap<u64, ValueFile>,
+}
+
+impl LooseValues {
+    pub(crate) fn of(generation: &Path) -> Self {
+        let reader = ValueReader::new(generation.join(super::DIR), Default::default());
+        Self { reader, open: BTreeMap::new() }
+    }
+
+    /// The row of a pair in the tree. A bad sector counts as damage.
+    ///
+    /// # Errors
+    /// The system cannot read a file now.
+    pub(crate) fn rescue(&mut self, key: &[u8], stored: &[u8]) -> io::Result<Rescued> {
+        let whole = |value| keys::decode_row(key, value).map_or(Rescued::Nothing, Rescued::Whole);
+        let pointer = match pointer_in(key, stored) {
+            Ok(Some(pointer)) => pointer,
+            Ok(None) => return Ok(whole(Bytes::copy_from_slice(stored))),
+            Err(_) => return Ok(Rescued::Nothing),
+        };
+        let number = pointer.location.file;
+        if !self.open.contains_key(&number) {
+            let dir = &self.reader.dir;
+            let len = path_of(dir, number).metadata().map(|file| file.len());
+            match len.and_then(|len| ValueFile::open(dir, number, len)) {
+                Ok(file) => drop(self.open.insert(number, file)),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let error = match self.reader.read(&self.open, key, &pointer) {
+            Ok(value) => return Ok(whole(value.into())),
+            Err(error) => error,
+        };
+        if let Some(error) =
+            error.os_error().filter(|it| Errno::from_io_error(it) != Some(Errno::IO))
+        {
+            return Err(error);
+        }
+        Ok(match keys::parse_row_key(key) {
+            Ok((key, tombstone)) if pointer.has_fields() => Rescued::WithoutValue(Row {
+                key,
+                tombstone,
+                kv: Bytes::copy_from_slice(pointer.kept),
+            }),
+            _ => Rescued::Nothing,
+        })
+    }
+}

@@ -1,0 +1,82 @@
+//! A log that was read and checked, but not opened yet. Nothing has changed: an unfinished write at its
+//! end is still in place. A start decides from it whether the log may be used.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::disk::{Disk, RealDisk};
+use super::memory::FileRun;
+use super::recovery::{AcceptedLog, accept};
+use super::{Entry, LogError, LogOptions};
+use crate::base::types::LogId;
+
+/// Summary of a log that passed the check.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LogSummary {
+    /// The last vote; opaque bytes of the raft crate.
+    pub vote: Option<Bytes>,
+    /// The purge mark: all entries up to here were purged. Index 0 means none.
+    pub purged: LogId,
+    /// The last entry, or the purge mark.
+    pub last: LogId,
+    /// Number of segments. 0 means that there is no log.
+    pub segments: usize,
+}
+
+/// What [`Log::resume`](super::Log::resume) opens.
+pub struct FoundLog {
+    pub(super) options: LogOptions,
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) accepted: Option<AcceptedLog>,
+}
+
+impl FoundLog {
+    /// Checks every record. The caller must hold the lock of the data directory. Blocks.
+    ///
+    /// # Errors
+    /// Why the log cannot be used. It names the file and the position.
+    pub fn read(options: LogOptions, disk: Arc<dyn Disk>) -> Result<Self, LogError> {
+        options.validate()?;
+        let accepted = accept(disk.as_ref(), &options)?;
+        Ok(Self { options, disk, accepted })
+    }
+
+    /// Its vote and its ends.
+    #[must_use]
+    pub fn summary(&self) -> LogSummary {
+        let Some(AcceptedLog { log, .. }) = &self.accepted else { return LogSummary::default() };
+        LogSummary {
+            vote: log.vote.clone(),
+            purged: log.purged,
+            last: log.last.max(log.purged),
+            segments: log.segments.len(),
+        }
+    }
+
+    /// The entries after an index that are not purged, newest first. Blocks.
+    pub fn entries_back_to(&self, after: u64) -> impl Iterator<Item = Result<Entry, LogError>> {
+        let LogSummary { purged, last, .. } = self.summary();
+        (after.max(purged.index) + 1..=last.index).rev().map(|from| {
+            let segments = self.accepted.iter().flat_map(|accepted| &accepted.log.segments);
+            let found = segments.rev().find_map(|it| Some((it, it.location(from)?)));
+            let (segment, location) = found.expect("an accepted log has no gap");
+            let run = FileRun {
+                path: segment.path.clone(),
+                file: Arc::clone(&segment.file),
+                seed: segment.seed,
+                from,
+                locations: vec![location],
+            };
+            Ok(super::read::read_run(&run)?.remove(0))
+        })
+    }
+}
+
+/// The summary of [`FoundLog::read`] on the local file system.
+///
+/// # Errors
+/// As there.
+pub fn verify(options: &LogOptions) -> Result<LogSummary, LogError> {
+    Ok(FoundLog::read(options.clone(), Arc::new(RealDisk))?.summary())
+}
