@@ -256,7 +256,8 @@ impl Scene {
             let is_data = [".wal", "db", ".snap"].iter().any(|end| name.ends_with(end))
                 || path.parent()?.ends_with("values");
             let is_draft = path.to_string_lossy().contains("state.new") || name.starts_with("tmp");
-            (is_data && !is_draft).then_some((name, path.metadata().ok()?.len() > 1000))
+            let is_note = name == "taken-over-by-kelson.wal";
+            (is_data && !is_draft && !is_note).then_some((name, path.metadata().ok()?.len() > 1000))
         };
         files_below(&self.cluster.data_dir(0)).into_iter().filter_map(describe).collect()
     }

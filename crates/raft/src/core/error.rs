@@ -182,11 +182,14 @@ fn diverged_text(member: u64) -> String {
     )
 }
 
+const DAMAGE_ADVICE: &str = "; nothing was changed: if etcd cannot start on these files either, remove this \
+                             member and add it again, or restore a snapshot if it is the only one";
+
 /// Why a data directory of etcd was not taken over. The directory is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeoverError {
     /// A file of etcd cannot be read.
-    #[error(transparent)]
+    #[error("{0}{advice}", advice = if .0.is_damage() { DAMAGE_ADVICE } else { "" })]
     File(#[from] EtcdFileError),
     /// The directory is in a state that cannot be taken over.
     #[error("{0}")]

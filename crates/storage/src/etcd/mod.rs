@@ -170,6 +170,15 @@ pub enum EtcdFileError {
 }
 
 impl EtcdFileError {
+    /// Whether the file is missing, or its bytes are wrong.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => source.kind() == io::ErrorKind::NotFound,
+            other => matches!(other, Self::Foreign { .. } | Self::Damaged { .. }),
+        }
+    }
+
     /// Fails if the error leaves the contents of the file unknown. Otherwise they are damaged or missing.
     fn proves_damage(self) -> Result<Self, OpenError> {
         match self {

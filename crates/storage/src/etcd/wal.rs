@@ -145,25 +145,28 @@ pub(super) struct LogEnd {
 /// Reads the last file of the log in a directory.
 pub(super) fn end(dir: &Path) -> Result<LogEnd, EtcdFileError> {
     let (sequence, path) = files(dir)?.pop_last().expect("a log has a file");
-    end_of(sequence, path)
+    end_of(sequence, path, 0)
 }
 
-/// The index of the snapshot from which etcd would start; 0 = the log has none.
+/// The index of the snapshot from which etcd would start; 0 = the log has none. Like etcd, it demands that each
+/// file continues the one before.
 pub(super) fn newest_snapshot(dir: &Path) -> Result<u64, EtcdFileError> {
-    for (sequence, path) in files(dir)?.into_iter().rev() {
-        let index = end_of(sequence, path)?.snapshot;
-        if index > 0 {
-            return Ok(index);
-        }
+    let mut newest = 0;
+    let mut crc = 0;
+    for (sequence, path) in files(dir)? {
+        let end = end_of(sequence, path, crc)?;
+        newest = newest.max(end.snapshot);
+        crc = end.crc;
     }
-    Ok(0)
+    Ok(newest)
 }
 
-fn end_of(sequence: u64, path: PathBuf) -> Result<LogEnd, EtcdFileError> {
+/// `crc` is the checksum at the end of the file before; 0 = unknown.
+fn end_of(sequence: u64, path: PathBuf, crc: u32) -> Result<LogEnd, EtcdFileError> {
     let file = File::open(&path).map_err(|error| EtcdFileError::io("open", &path, error))?;
     let len = file.metadata().map_err(|error| EtcdFileError::io("read", &path, error))?.len();
     let mut input = BufReader::with_capacity(1 << 18, file);
-    let mut reader = EtcdLogReader::default();
+    let mut reader = EtcdLogReader { crc, ..EtcdLogReader::default() };
     let mut end = LogEnd { path: path.clone(), sequence, ..LogEnd::default() };
     let mut last_entry = None;
     while let Some(framed) = reader.record(&path, &mut input, &mut end.offset, len, true)? {

@@ -13,6 +13,7 @@ mod moves;
 mod origins;
 mod preflight;
 mod tools;
+mod window_oldest;
 mod window_random;
 
 mod slow {

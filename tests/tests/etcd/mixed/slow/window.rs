@@ -310,7 +310,14 @@ fn a_damaged_log_of_etcd_ends_the_window_unless_it_may_hide_writes_of_etcd() {
 fn a_log_of_etcd_that_has_lost_its_end_is_repaired() {
     let mut mixed = Mixed::start("3.7", 1, &["--snapshot-catchup-entries=1"]);
     mixed.migrate(0);
-    let log = mixed.cluster.data_dir(0).join("member/wal");
+    let member = mixed.cluster.data_dir(0).join("member");
+    // The first renewal may begin another file.
+    eventually("the first renewal", || {
+        names(member.join("snap")).iter().any(|name| name.ends_with(".snap.db"))
+    });
+    mixed.cluster.stop(0);
+    mixed.start_kelson(0);
+    let log = member.join("wal");
     let last = names(log.clone()).into_iter().rfind(|name| name.ends_with(".wal"));
     let last = log.join(last.expect("a log"));
     let before = fs::read(&last).expect("reads");
@@ -320,11 +327,39 @@ fn a_log_of_etcd_that_has_lost_its_end_is_repaired() {
         std::thread::sleep(std::time::Duration::from_millis(100));
     }
     mixed.cluster.stop(0);
-    fs::write(&last, before).expect("writes");
+    fs::write(&last, &before).expect("writes");
     mixed.start_kelson(0);
     assert!(mixed.has_window(0));
     mixed.roll_back_in_window(0);
     assert_eq!(mixed.json(0, &["get", "key", "--prefix"])["count"], 30);
+}
+
+/// The length of the first records in a file of etcd's log.
+fn first_records(bytes: &[u8], count: usize) -> usize {
+    (0..count).fold(0, |at, _| {
+        let len = u32::from_le_bytes(*bytes[at..].first_chunk().expect("a frame"));
+        at + 8 + len.next_multiple_of(8) as usize
+    })
+}
+
+#[test]
+fn a_log_of_etcd_with_a_gap_between_its_files_is_no_way_back() {
+    let mut mixed = Mixed::start("3.7", 1, &[]);
+    mixed.migrate(0);
+    let log = mixed.cluster.data_dir(0).join("member/wal");
+    let last = names(log.clone()).into_iter().rfind(|name| name.ends_with(".wal"));
+    let last = log.join(last.expect("a log"));
+    let before = fs::read(&last).expect("reads");
+    mixed.ctl(0, &["put", "key", "v"]);
+    // Each start begins a file.
+    mixed.cluster.stop(0);
+    mixed.start_kelson(0);
+    mixed.cluster.stop(0);
+    // The checksum and the metadata alone are a well-formed file.
+    fs::write(&last, &before[..first_records(&before, 2)]).expect("writes");
+    mixed.start_kelson(0);
+    assert!(!mixed.has_window(0));
+    assert_eq!(mixed.ctl(0, &["get", "key"]), "key\nv\n");
 }
 
 #[test]
@@ -395,53 +430,6 @@ fn the_database_file_restores_no_old_data_and_a_snapshot_in_its_place_survives()
     mixed.cluster.spawn(0);
     assert_contains(mixed.cluster.expect_exit(0, 1), "kelson snapshot restore");
     assert_eq!(fs::read(database).expect("reads"), fs::read(snapshot).expect("reads"));
-}
-
-#[test]
-fn a_forced_etcd_has_the_last_write_and_refused_requests_keep_it_startable() {
-    let mut mixed = Mixed::start("3.5", 1, &[]);
-    mixed.migrate(0);
-    let refusal = |words: &[&str]| mixed.try_ctl(0, words).failure(1);
-    assert_contains(refusal(&["role", "add", &"r".repeat(32_769)]), "at most 32768 bytes");
-    assert_contains(
-        refusal(&["member", "add", "b", "--peer-urls=http://127.0.0.1:1"]),
-        "--learner",
-    );
-    mixed.ctl(0, &["role", "add", "app"]);
-    let grant = ["role", "grant-permission", "app"];
-    for range in [&["a"][..], &["a", "b"]] {
-        mixed.ctl(0, &[&grant[..], &["readwrite"], range].concat());
-    }
-    assert_contains(refusal(&[&grant[..], &["read", "a", "b"]].concat()), "revoke it");
-    let version = kelson_testkit::http::http_get(mixed.cluster.members[0].peer_port, "/version");
-    assert_contains(version.expect("it answers").1, format!(r#""etcdserver":"{}."#, mixed.release));
-    mixed.ctl(0, &["put", "last", "write"]);
-    mixed.cluster.stop(0);
-    mixed.cluster.become_of(&etcd(mixed.release));
-    mixed.cluster.spawn_with(0, &["--force-new-cluster".to_owned()]);
-    mixed.wait_healthy(0);
-    assert_eq!(mixed.ctl(0, &["get", "last"]), "last\nwrite\n");
-}
-
-#[test]
-fn keys_of_the_v2_api_are_refused_until_they_are_deleted() {
-    let mut cluster = Cluster::start(&peer("etcd-3.5"), 1, "http", &["--enable-v2".to_owned()]);
-    let port = cluster.client_port(0);
-    let ask = |method| {
-        kelson_testkit::http::ask(port, method, "/v2/keys/only?value=copy", "").expect("answers")
-    };
-    ask("PUT");
-    cluster.stop(0);
-    let before = kelson_tests::tools::files(&cluster.data_dir(0));
-    cluster.spawn_as(0, &kelson_binary());
-    assert_contains(cluster.expect_exit(0, 1), "keys of the v2 API");
-    assert!(kelson_tests::tools::files(&cluster.data_dir(0)) == before);
-    cluster.spawn_as(0, &peer("etcd-3.5"));
-    cluster.wait_ready(0);
-    ask("DELETE");
-    cluster.stop(0);
-    cluster.spawn_as(0, &kelson_binary());
-    cluster.wait_ready(0);
 }
 
 #[test]
