@@ -16,8 +16,8 @@ use kelson_config::{Config, FlagValue as _, Url, parse_members};
 use kelson_raft::{Export, HandBack, Restore, RestoreError};
 use kelson_report::text::quoted;
 use kelson_storage::etcd::{
-    Database, DigestCheck, EtcdFileError, EtcdVersion, Imported, OutsideLog, PART_DIR, QuotaRule,
-    check_digest,
+    Database, DigestCheck, EXPORT_PART_DIR, EtcdFileError, EtcdVersion, Imported, OutsideLog,
+    QuotaRule, check_digest,
 };
 use kelson_storage::offline::StoppedMember;
 use serde_json::Value;
@@ -306,7 +306,7 @@ fn export_member(
         },
         target,
     };
-    let _part = Unfinished::new(&request.target.join(PART_DIR)).map_err(ToolError::new)?;
+    let _part = Unfinished::new(&request.target.join(EXPORT_PART_DIR)).map_err(ToolError::new)?;
     let (identity, need) = kelson_raft::export_within(stopped, &request, quota_rule(matches))
         .map_err(ToolError::new)?;
     let list: Vec<String> = request

@@ -21,7 +21,7 @@ use crate::mvcc::reader::Reader;
 use crate::mvcc::view::StateView;
 
 /// Name of the directory while it is built.
-const PART_DIR: &str = "export.part";
+pub const EXPORT_PART_DIR: &str = "export.part";
 
 /// Releases of etcd for which a directory can be created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -109,7 +109,7 @@ pub fn export_if<T, E: From<OpenError>>(
     check: impl FnOnce(u64) -> Result<T, E>,
 ) -> Result<T, E> {
     let is_free = fs::read_dir(target).is_ok_and(|mut entries| {
-        entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == PART_DIR))
+        entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == EXPORT_PART_DIR))
     });
     if target.exists() && !is_free {
         return Err(OpenError::NotEmpty { path: target.to_owned() }.into());
@@ -117,7 +117,7 @@ pub fn export_if<T, E: From<OpenError>>(
     let database = reader.exported(new_cluster).map_err(OpenError::from)?;
     let checked = check(database.total_bytes)?;
     make_dir(target)?;
-    let part = target.join(PART_DIR);
+    let part = target.join(EXPORT_PART_DIR);
     // Held until the end, so that no other export takes this part for a leftover.
     let _lock = lock(target, &part)?;
     if is_there(&part)? {
@@ -188,7 +188,7 @@ mod tests {
             version: EtcdVersion::default(),
         };
         let target = temp.path().join("etcd");
-        let part = target.join(PART_DIR);
+        let part = target.join(EXPORT_PART_DIR);
         fs::create_dir_all(part.join("snap")).expect("creates");
         fs::write(part.join("snap/db"), "half of it").expect("writes");
         let other = lock(&target, &part).expect("nobody else uses it");

@@ -56,7 +56,7 @@ use crate::base::error::OpenError;
 
 pub use compose::SnapshotWriter;
 pub use database::{Compactions, Database, DatabaseStatus, DigestCheck, check_digest};
-pub use export::{EtcdVersion, NewClusterSpec, export, export_if};
+pub use export::{EXPORT_PART_DIR, EtcdVersion, NewClusterSpec, export, export_if};
 pub(crate) use fuzz::restore as fuzz_restore;
 pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};
 pub(crate) use import::REVISION_MAX;
@@ -72,7 +72,7 @@ pub use record::{CONF_CHANGE, ConfState, RaftEntry, RaftSnapshot, SnapshotMetada
 pub use release::Release;
 pub use requests::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator, TranslateError};
 pub use takeover::Takeover;
-pub use target::{ImportTarget, PART_DIR, is_etcd_dir};
+pub use target::{ImportTarget, is_etcd_dir};
 pub use v2_keys::{V2_KEYS_ADVICE, v2_keys, v2_keys_in};
 pub use v2_store::V2Cluster;
 pub(crate) use v2_store::fuzz as fuzz_snap;

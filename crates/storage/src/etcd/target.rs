@@ -14,7 +14,7 @@ use crate::backend::dir::{
 use crate::base::error::OpenError;
 
 /// Name of the directory while the member is built.
-pub const PART_DIR: &str = "import.part";
+pub(super) const PART_DIR: &str = "import.part";
 /// Name of etcd's member directory after a takeover.
 pub(super) const OLD_MEMBER_DIR: &str = "member.etcd";
 /// Empty file in `member` that lets one takeover use the uuid in the exported log.

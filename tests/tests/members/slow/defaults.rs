@@ -243,10 +243,8 @@ async fn temporary_copies_are_private_and_gone_after_a_signal() {
             assert!(made, "{words:?}");
             let is_interrupted = child.wait().expect("ends").code() == Some(130);
             let is_complete = work.path().join("new/member").exists();
-            assert!(
-                !is_interrupted || is_complete || files_below(work.path()).is_empty(),
-                "{words:?}"
-            );
+            let left = files_below(work.path());
+            assert!(!is_interrupted || is_complete || left.is_empty(), "{words:?}: {left:?}");
             is_interrupted && !is_complete
         });
     }
