@@ -200,7 +200,7 @@ fn a_missing_segment_is_refused() {
             rest.put(path, disk.bytes(path).expect("it exists"));
         }
         let message = refusal(&rest);
-        assert!(message.contains("is missing") && message.contains("replace this member"));
+        assert!(message.contains("is missing"));
         let name = missing.file_name().expect("it has a name").to_string_lossy();
         assert!(message.contains(&*name), "{message}");
     }
@@ -210,12 +210,12 @@ fn a_missing_segment_is_refused() {
 }
 
 #[test]
-fn damage_names_the_file_the_offset_and_the_remedy() {
+fn damage_names_the_file_and_the_offset() {
     let (disk, _) = long_log();
     let mut bytes = first_bytes(&disk);
     bytes[5000] ^= 1;
     let message = refusal(&with(&disk, &segment(1), bytes));
-    for part in ["0000000000000001.wal", "at byte 4", "replace this member", "snapshot save"] {
+    for part in ["0000000000000001.wal", "at byte 4"] {
         assert!(message.contains(part), "{part} is not in: {message}");
     }
 }
@@ -229,7 +229,7 @@ fn a_log_without_a_vote_is_refused() {
     wait(|done| opened.log.purge(id(1, 10), done)).expect("the purge");
     drop(opened);
     let message = refusal(&disk);
-    assert!(message.contains("log without a vote") && message.contains("replace this member"));
+    assert!(message.contains("log without a vote"));
 }
 
 #[test]
@@ -239,6 +239,8 @@ fn foreign_and_newer_files_are_refused_untouched() {
     let good = disk.bytes(&path).expect("it exists");
     let mut newer = good.clone();
     newer[8] = 2;
+    // With the checksum of version 1, the number would be a flipped bit.
+    newer[60] ^= 1;
     let mut foreign = good.clone();
     foreign[..8].copy_from_slice(b"SOMETHIN");
     for (bytes, message) in [(newer, "newer"), (foreign, "not a log segment")] {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::TIMEOUT;
 use kelson_testkit::cluster::Cluster;
-use kelson_testkit::http::http_get;
+use kelson_tests::tools::kelson;
 use kelson_tests::{calls, request};
 use pb::kv_client::KvClient;
 use pb::watch_client::WatchClient;
@@ -45,10 +45,9 @@ pub(crate) async fn get(
 
 /// Returns the term of a member that has no leader and therefore serves no calls.
 pub(crate) fn term_alone(cluster: &Cluster, member: usize) -> Option<u64> {
-    let (_, text) = http_get(cluster.client_port(member), "/debug/vars")?;
-    let (_, rest) = text.split_once("\"term\":")?;
-    let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
-    digits.parse().ok()
+    let said = kelson(["top", "-w", "json", "--endpoints", &cluster.endpoint(member)]);
+    let report: serde_json::Value = serde_json::from_str(&said.out).ok()?;
+    report["members"].as_array()?.iter().find_map(|it| it["state"]["term"].as_u64())
 }
 
 /// Opens a watch stream that requires a leader, as kube-apiserver does.

@@ -188,8 +188,16 @@ fn kills_during_a_repair_delete_nothing() {
     let (mut cluster, _) = with_data();
     cluster.stop(2);
     harm(&cluster, 2, "/CURRENT", Harm::Flip);
-    let damaged = tools::files(&state(&cluster, 2)).into_iter().map(|(_, bytes)| bytes);
-    let damaged = Vec::from_iter(damaged);
+    // sled rewrites its own files when a start reads their checkpoint.
+    let contents = |state: &Path| {
+        let is_kelsons = |path: &Path| {
+            path.ends_with("CURRENT") || path.parent().is_some_and(|dir| dir.ends_with("values"))
+        };
+        let files = tools::files(state).into_iter().filter(|(path, _)| is_kelsons(path));
+        Vec::from_iter(files.map(|(_, bytes)| bytes))
+    };
+    let damaged = contents(&state(&cluster, 2));
+    assert!(damaged.len() > 1, "the state has no value file");
     let draft = cluster.data_dir(2).join("member/state.new");
     let mut kills = 0;
     while set_aside(&cluster, 2).is_empty() {
@@ -207,7 +215,7 @@ fn kills_during_a_repair_delete_nothing() {
     cluster.spawn(2);
     assert_equal(&cluster, 2, "it is repaired");
     let [aside] = &set_aside(&cluster, 2)[..] else { panic!("not one damaged state") };
-    assert!(tools::files(aside).into_iter().map(|(_, bytes)| bytes).eq(damaged));
+    assert!(contents(aside) == damaged);
 }
 
 #[test]
