@@ -103,7 +103,6 @@ enum Command {
     /// Replace members under load, and catch up a large database
     Replace(commands::replace::Args),
     /// Migrate from etcd to Kelson and back, one member at a time
-    #[command(alias = "swap")]
     Migrate(commands::migrate::Args),
     /// Random faults, up to two at a time
     Storm(commands::presets::Args),

@@ -66,9 +66,6 @@ pub struct MemberSetup {
     pub env: Vec<(&'static str, PathBuf)>,
 }
 
-#[doc(hidden)]
-pub use MemberSetup as Place;
-
 impl Cluster {
     /// Starts a cluster of `size` members and waits until all of them serve requests. `scheme` is
     /// the scheme of the peer URLs.

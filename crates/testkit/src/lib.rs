@@ -13,13 +13,11 @@
 //! - `cluster`: several members.
 //! - `proxy`: a TCP proxy that holds bytes back.
 //! - `ledger`: writes, and finds out whether an acknowledged write is lost.
-//! - `former_paths`: the former names of items.
 
 mod basics;
 pub mod certs;
 #[cfg(feature = "grpc")]
 pub mod cluster;
-mod former_paths;
 pub mod http;
 #[cfg(feature = "grpc")]
 pub mod ledger;
@@ -33,5 +31,3 @@ pub mod stall;
 #[cfg(feature = "grpc")]
 pub use basics::eventually_async;
 pub use basics::{Observation, TIMEOUT, eventually, free_port, hex, retry};
-#[doc(hidden)]
-pub use former_paths::PATIENCE;

@@ -43,7 +43,6 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 #[derive(Parser)]
 enum Command {
     /// Two tasks of an operator at a time, under faults
-    #[command(alias = "tired")]
     Randomized {
         /// Without it, a random one
         #[arg(long)]
