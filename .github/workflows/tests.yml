@@ -1,4 +1,4 @@
-# The three tiers of CONTRIBUTING.md, and the rules for libraries. The tests mount images and make network
+# The first two tiers of CONTRIBUTING.md, and the rules for libraries. The tests mount images and make network
 # namespaces, so they run as root.
 name: tests
 
@@ -6,8 +6,6 @@ on:
   push:
     branches: [main]
   pull_request:
-  schedule:
-    - cron: "17 1 * * *"
   workflow_dispatch:
 
 permissions:
@@ -23,7 +21,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The test of upgrades builds an earlier version.
+          # `go vet` takes the files that are newer than a commit.
           fetch-depth: 0
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
@@ -46,12 +44,6 @@ jobs:
         run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
       - name: kube-apiserver
         run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask ci kube
-      - name: Nightly suite
-        if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-        run: |
-          sudo apt-get install -y strace
-          rustup toolchain install nightly --profile minimal
-          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask nightly --all
       - name: Let the cache read what root has built
         run: sudo chown -R "$USER" target ~/.cache ~/.cargo ~/go
 

@@ -27,8 +27,6 @@ pub(crate) enum Feature {
     /// Some clients read slowly, and others greedily
     Readers,
     /// Members change between etcd and Kelson
-    // The ledger stores this name.
-    #[value(name = "swaps", alias = "migrations")]
     Migrations,
     /// The members begin with an earlier version
     Upgrade,

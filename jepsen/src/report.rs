@@ -28,7 +28,7 @@ pub(crate) struct Summary {
     pub(crate) valid: bool,
     pub(crate) violations: usize,
     pub(crate) measured: Extra,
-    /// The verdict in one word. Summaries of older versions lack it.
+    /// The verdict in one word.
     #[serde(default)]
     pub(crate) verdict: String,
     /// How often each fault was in force.

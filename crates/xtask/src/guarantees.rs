@@ -1,20 +1,16 @@
 //! `cargo xtask guarantees`: generates docs/GUARANTEES.md from jepsen/claims.md (the promises and
-//! their tests) and jepsen/ledger.jsonl (the recorded runs). All tests and mutants that
-//! are named there or in docs/internals/TRANSITIONS.md must exist. `--check` fails if the document is out of
-//! date. No tests are run.
+//! their tests). All tests and mutants that are named there or in docs/internals/TRANSITIONS.md must
+//! exist. `--check` fails if the document is out of date. No tests are run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 use crate::binaries::root;
-use crate::ledger::Ledger;
 
 const CLAIMS: &str = "jepsen/claims.md";
-const VIOLATIONS: &str = "jepsen/violations.md";
 pub(crate) const MUTANTS: &str = "jepsen/mutants/mutant.rs";
 pub(crate) const MUTANT_TESTS: &str = "jepsen/src/commands/mutants/table.rs";
 const DOCUMENT: &str = "docs/GUARANTEES.md";
-const RUNS: &str = "jepsen/runs.md";
 const TRANSITIONS: &str = "docs/internals/TRANSITIONS.md";
 const WALK: &str = "tests/sim/src/cluster/walk/table.rs";
 
@@ -34,14 +30,12 @@ pub(crate) fn run(is_check: bool) -> Result<(), String> {
         return Err(format!("{CLAIMS}:\n  {}", missing.join("\n  ")));
     }
     proven(TRANSITIONS, &read(TRANSITIONS)?)?;
-    let ledger = Ledger::read()?;
-    violations(&read(VIOLATIONS)?, &ledger)?;
-    for (page, text) in [(DOCUMENT, document(&claims) + &ledger.summary()), (RUNS, ledger.page())] {
-        if !is_check {
-            std::fs::write(root().join(page), text).map_err(|error| format!("{page}: {error}"))?;
-        } else if read(page) != Ok(text) {
-            return Err(format!("{page} is not current: run `cargo xtask guarantees`"));
-        }
+    let text = document(&claims);
+    if !is_check {
+        std::fs::write(root().join(DOCUMENT), text)
+            .map_err(|error| format!("{DOCUMENT}: {error}"))?;
+    } else if read(DOCUMENT) != Ok(text) {
+        return Err(format!("{DOCUMENT} is not current: run `cargo xtask guarantees`"));
     }
     Ok(())
 }
@@ -75,15 +69,6 @@ fn claims(text: &str) -> Result<Vec<Claim>, String> {
         return Err(format!("{CLAIMS} has no table of claims"));
     }
     Ok(claims)
-}
-
-/// Demands that the table of violations explains each one of the ledger.
-fn violations(text: &str, ledger: &Ledger) -> Result<(), String> {
-    proven(VIOLATIONS, text)?;
-    match ledger.violated().find(|commit| !text.contains(commit)) {
-        Some(commit) => Err(format!("{VIOLATIONS} has no row for the violation of {commit}")),
-        None => Ok(()),
-    }
 }
 
 /// Refuses a table with a row whose last cell names no test, or one that does not exist.
@@ -207,10 +192,11 @@ fn sources(folder: &std::path::Path) -> Vec<String> {
 fn document(claims: &[Claim]) -> String {
     let mut out = String::from(
         "# Guarantees\n\n\
-         `cargo xtask guarantees` generates this page from claims.md, ledger.jsonl and violations.md in jepsen/.\n\n\
+         `cargo xtask guarantees` generates this page from jepsen/claims.md.\n\n\
          ## Promises\n\n\
          Each promise has [tests](../jepsen/claims.md). Mutants of Kelson, which each break one promise on purpose, prove\n\
-         that these tests notice it (`jepsen mutants`). The tests are part of the source that this page describes.\n\n\
+         that these tests notice it (`jepsen mutants`). The tests are part of the source that this page describes.\n\
+         What remains open is among the [known issues](COMPATIBILITY.md#known-issues).\n\n\
          | # | Promise | Tests | Mutants |\n|---|---|---|---|\n",
     );
     for claim in claims {
@@ -256,15 +242,11 @@ mod tests {
     }
 
     #[test]
-    fn each_violation_needs_a_row_with_a_test() {
-        let ledger = Ledger::read().expect("the ledger");
-        let row = |commit: &str, test: &str| {
-            violations(&format!("| {commit} | why | `{test}` |"), &ledger)
-        };
-        let all = ledger.violated().collect::<Vec<_>>().join(" ");
-        assert!(row(&all, "script kv/put").is_ok());
-        assert!(row(&all, "script kv/none").is_err_and(|error| error.contains("no test")));
-        assert!(row("another", "script kv/put").is_err_and(|error| error.contains("no row")));
+    fn each_transition_needs_a_test_that_exists() {
+        let row = |proof: &str| proven(TRANSITIONS, &format!("| what | {proof} |"));
+        assert!(row("`script kv/put`").is_ok());
+        assert!(row("`script kv/none`").is_err_and(|error| error.contains("no test")));
+        assert!(row("words").is_err_and(|error| error.contains("no proof")));
     }
 
     #[test]

@@ -61,8 +61,8 @@ fn command_with(server: &Path, pattern: &str, apiserver: &Path) -> Command {
     command
 }
 
-/// Runs tests of Kubernetes itself, which start the `etcd` in PATH. With `only_build`, it runs none.
-pub(crate) fn integration(server: &Path, only_build: bool) -> Result<(), String> {
+/// Runs tests of Kubernetes itself, which start the `etcd` in PATH.
+pub(crate) fn integration(server: &Path) -> Result<(), String> {
     let bin = tempfile::tempdir().map_err(|error| format!("make a directory: {error}"))?;
     std::path::absolute(server)
         .and_then(|server| std::os::unix::fs::symlink(server, bin.path().join("etcd")))
@@ -73,7 +73,7 @@ pub(crate) fn integration(server: &Path, only_build: bool) -> Result<(), String>
         let mut command = peers::go("test");
         command
             .args(["-vet=off", "-exec=env -u GOGC", "-count=1", "-timeout=1h", "-run"])
-            .arg(if only_build { "^$" } else { pattern })
+            .arg(pattern)
             .arg(format!("k8s.io/kubernetes/test/integration/{package}"))
             .current_dir(root().join(RELEASE_DIR))
             .env("GOTOOLCHAIN", TOOLCHAIN)

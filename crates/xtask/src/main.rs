@@ -5,9 +5,7 @@
 //!
 //! - `binaries`: runs commands, and builds this workspace.
 //! - `peers`: builds etcd and other third-party binaries.
-//! - `changes`: the files whose code has changed since a commit.
 //! - `codegen`: Rust code from proto/.
-//! - `ledger`: the hours under faults.
 //! - `guarantees`: docs/GUARANTEES.md.
 //! - `layers`: which modules may use which.
 //! - `mutants`: builds the mutants.
@@ -29,7 +27,6 @@
 
 mod bench;
 mod binaries;
-mod changes;
 mod codegen;
 mod compare;
 mod dist;
@@ -40,7 +37,6 @@ mod guarantees;
 mod interop;
 mod kube;
 mod layers;
-mod ledger;
 mod member;
 mod mutants;
 mod operator;
@@ -67,8 +63,7 @@ enum Command {
     },
     /// What CI adds: kube-apiserver, etcd, clients, faults
     Ci { steps: Vec<String> },
-    /// The nightly suite: the steps that are due, or all if none is
-    #[command(alias = "night")]
+    /// The nightly suite: the tests that take hours
     Nightly(tiers::nightly::Args),
     /// Rust code from proto/
     Codegen(Check),
@@ -84,7 +79,7 @@ enum Command {
         #[arg(allow_hyphen_values = true)]
         options: Vec<String>,
     },
-    /// docs/GUARANTEES.md of the claims and the ledger
+    /// docs/GUARANTEES.md of jepsen/claims.md
     Guarantees(Check),
     /// Which modules may use which
     Layers,
@@ -105,14 +100,10 @@ enum Command {
         /// The Go tests to run
         #[arg(long, value_name = "PATTERN", default_value = kube::EVERYDAY)]
         run: String,
-        /// The newest release of Kubernetes, which is the default
-        #[arg(long, hide = true)]
-        next: bool,
     },
     /// Mixed clusters with each recent release of etcd
     Releases(Releases),
     /// Migrations from etcd clusters of each origin
-    #[command(alias = "pasts")]
     Migrations(Releases),
     /// Two tasks of an operator at a time, under faults
     Operator {
@@ -131,16 +122,9 @@ enum Command {
     /// Timings of single parts
     Bench { names: Vec<String> },
     /// Mutants for `jepsen mutants`
-    #[command(alias = "sabotage")]
     Mutants(Check),
     /// Memory and files under churn
-    Soak {
-        #[command(flatten)]
-        server: Server,
-        /// The test has one size, so `--minutes`, `--keys` and the like have no effect.
-        #[arg(allow_hyphen_values = true, hide = true)]
-        ignored: Vec<String>,
-    },
+    Soak(Server),
 }
 
 #[derive(clap::Args)]
@@ -188,7 +172,7 @@ fn run(command: Command) -> Result<(), String> {
         Command::Interop { server, only } => {
             interop::test(&server.path()?, &only, interop::Extent::All)
         }
-        Command::Kube { server, run, next: _ } => kube::test(&server.path()?, &run),
+        Command::Kube { server, run } => kube::test(&server.path()?, &run),
         Command::Releases(it) => versions::mixed(&it.server.path()?, &it.versions),
         Command::Migrations(it) => versions::migrations(&it.server.path()?, &it.versions),
         Command::Operator { flags } => operator::randomized(&flags),
@@ -197,12 +181,7 @@ fn run(command: Command) -> Result<(), String> {
         Command::Bench { names } => bench::run(&names),
         Command::Mutants(Check { check: true }) => mutants::check(),
         Command::Mutants(Check { check: false }) => mutants::build(),
-        Command::Soak { server, ignored } => {
-            if !ignored.is_empty() {
-                eprintln!("warning: the test has one size, and ignores {}", ignored.join(" "));
-            }
-            tiers::nightly::ageing(server.bin.as_deref())
-        }
+        Command::Soak(server) => tiers::nightly::ageing(server.bin.as_deref()),
     }
 }
 
@@ -224,11 +203,7 @@ mod tests {
     fn wrong_options_are_refused() {
         <Command as clap::CommandFactory>::command().debug_assert();
         let parse = |line: &str| Command::try_parse_from(format!("xtask {line}").split(' '));
-        for right in
-            ["soak --minutes 0.5 --beside hashes,watches", "compare --minutes 2 put million"]
-        {
-            assert!(parse(right).is_ok(), "{right}");
-        }
+        assert!(parse("compare --minutes 2 put million").is_ok());
         assert!(
             parse("dist deb --bin etcd --target t").is_ok() && parse("operator --seed 1").is_ok()
         );

@@ -39,8 +39,7 @@ pub(crate) fn mixed(server: &Path, named: &[String]) -> Result<(), String> {
 /// Runs the tests of `mixed::matrix` with the named releases, or with the usual ones.
 pub(crate) fn migrations(server: &Path, named: &[String]) -> Result<(), String> {
     let usual = usual()?;
-    let chosen = std::env::var("KELSON_MIGRATIONS").or_else(|_| std::env::var("KELSON_PASTS"));
-    let chosen = chosen.unwrap_or_default().replace('-', "_");
+    let chosen = std::env::var("KELSON_MIGRATIONS").unwrap_or_default().replace('-', "_");
     with_each(server, if named.is_empty() { &usual } else { named }, |test, version| {
         match usual.iter().rfind(|other| numbers(other) < numbers(version)) {
             Some(before) => test.env("KELSON_EARLIER_ETCD", binary(before)?),
@@ -85,7 +84,7 @@ fn with_each(
 }
 
 /// Gets the binary of a release, unless it is there.
-pub(crate) fn binary(version: &str) -> Result<PathBuf, String> {
+fn binary(version: &str) -> Result<PathBuf, String> {
     let dir = folder()?.join(version);
     if version == DEBIANS { unpack(&dir) } else { build(&dir, version) }
 }
@@ -156,7 +155,7 @@ fn build(dir: &Path, version: &str) -> Result<PathBuf, String> {
 }
 
 /// The releases of Debian 12 and 13, the newest of each known series, and one that is not known.
-pub(crate) fn usual() -> Result<Vec<String>, String> {
+fn usual() -> Result<Vec<String>, String> {
     let all = listed(&folder()?)?;
     let mut usual = vec![DEBIANS.to_owned(), "v3.5.16".to_owned()];
     for series in ["v3.5.", "v3.6.", "v3.7."] {

@@ -63,6 +63,7 @@ mod tests {
         }
     }
 
+    /// Values that fill a small limit leave too little for a transfer beside backups and expensive clients.
     #[test]
     fn under_a_small_limit_values_make_room_for_work_and_keys_keep_theirs() {
         for (limit, keys, values) in

@@ -21,7 +21,6 @@ use sha2::{Digest, Sha256};
 
 use self::authorities::Authorities;
 use crate::binaries::root;
-use crate::changes::PRODUCT;
 use crate::peers::capture;
 
 /// The names under which the binary is installed: it is the server and both of etcd's tools.
@@ -94,11 +93,9 @@ impl Request {
     }
 }
 
-/// Refuses changes that are not committed, because a binary names its commit. The records of the soak and
-/// of the nightly suite are no part of it.
+/// Refuses changes that are not committed, because a binary names its commit.
 pub(crate) fn demand_commit() -> Result<(), String> {
-    let changes =
-        git(&["status", "--short", "--", ".", ":!jepsen/ledger.jsonl", ":!jepsen/night.txt"])?;
+    let changes = git(&["status", "--short"])?;
     if changes.is_empty() { Ok(()) } else { Err(format!("commit these first:\n{changes}")) }
 }
 
@@ -109,8 +106,20 @@ pub(crate) fn static_binary() -> Result<PathBuf, String> {
 }
 
 /// The last commit that changes the product. The binary names this one, so that a later commit of
-/// tests, pages or the ledger ships the very bytes that were tested.
-pub(crate) fn product_commit() -> Result<String, String> {
+/// tests or pages ships the very bytes that were tested.
+fn product_commit() -> Result<String, String> {
+    const PRODUCT: [&str; 10] = [
+        "Cargo.toml",
+        "Cargo.lock",
+        "crates",
+        ":!crates/xtask",
+        ":!crates/testkit",
+        ":!crates/workspace-hack",
+        ":!crates/*/tests/*",
+        ":!crates/*tests.rs",
+        ":!crates/raft/src/storage/log_suite.rs",
+        ":!crates/cli/dist",
+    ];
     git(&[&["log", "-1", "--abbrev=7", "--format=%h", "--"], &PRODUCT[..]].concat())
 }
 

@@ -1,6 +1,5 @@
 //! `cargo xtask release [STEP...]`: checks the commit, and makes the files of a release in target/dist.
 
-mod figures;
 mod smoke;
 
 use std::path::{Path, PathBuf};
@@ -8,9 +7,8 @@ use std::process::Command;
 use std::{fs, io};
 
 use crate::binaries::{VERSION, cargo, root, run_command};
-use crate::changes;
 use crate::dist::{self, Request, git, read};
-use crate::ledger::Ledger;
+use crate::faults;
 use crate::tiers::steps::{self, Step};
 use crate::tiers::{ci, nightly, pre_commit};
 
@@ -18,19 +16,18 @@ const TARGETS: [&str; 2] = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-g
 const DENY: &str = "0.19.0";
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let all: [Step; 10] = [
+    let all: [Step; 9] = [
         ("commit", &|| dist::demand_commit().and_then(|()| notes().map(drop))),
-        ("soak", &soak),
-        ("nightly", &nightly::demand_passed),
-        ("figures", &figures::check),
         ("libraries", &libraries),
         ("tests", &|| pre_commit::run(&[]).and_then(|()| ci::run(&[]))),
+        ("nightly", &|| nightly::run(nightly::Args::default())),
+        ("soak", &soak),
         ("packages", &packages),
         ("smoke", &|| smoke::packages(&folder(&root()))),
         ("again", &again),
         ("install", &smoke::install),
     ];
-    steps::run(&steps::chosen(&all, args)?, |_, has_passed| has_passed)
+    steps::run(&steps::chosen(&all, args)?, |has_passed, _| has_passed)
 }
 
 fn folder(checkout: &Path) -> PathBuf {
@@ -51,11 +48,8 @@ fn section<'a>(changelog: &'a str, version: &str) -> Option<&'a str> {
 }
 
 fn soak() -> Result<(), String> {
-    let time_of = |commit: &str| {
-        git(&["log", "-1", "--format=%ct", commit, "--", "jepsen/src"]).ok()?.parse().ok()
-    };
-    Ledger::read()?
-        .allows_release(|commit| changes::since(&root(), commit) == Ok(Vec::new()), time_of)
+    faults::run(&["--hours=3", "--members=3"].map(str::to_owned))?;
+    faults::run(&["--hours=1", "--members=5"].map(str::to_owned))
 }
 
 /// The rules of deny.toml, the oldest Rust, and the documentation of the crates.

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use kelson_testkit::member::Member;
 
-use super::budget::Budget;
+use super::scope::Scope;
 use crate::binaries::{cargo, root, run_command};
 use crate::peers::{self, capture};
 
@@ -22,7 +22,7 @@ const PAST: [&str; 8] = [
     "compaction 3",
 ];
 
-pub(super) fn run(budget: &Budget) -> Result<(), String> {
+pub(super) fn run(scope: &Scope) -> Result<(), String> {
     let fuzz = |words: &[&str]| {
         let mut command = cargo();
         command.args(["+nightly", "fuzz"]).args(words).current_dir(root().join("tests"));
@@ -31,17 +31,16 @@ pub(super) fn run(budget: &Budget) -> Result<(), String> {
         command
     };
     if capture(&mut fuzz(&["--version"])).is_err() {
-        budget.build(|| run_command(cargo().args(["install", "--locked", "cargo-fuzz"])))?;
+        run_command(cargo().args(["install", "--locked", "cargo-fuzz"]))?;
     }
     // The targets must run the versions of the libraries that the product has. Cargo adds libFuzzer.
     fs::copy(root().join("Cargo.lock"), root().join("tests/fuzz/Cargo.lock"))
         .map_err(|error| format!("copy Cargo.lock to tests/fuzz: {error}"))?;
-    budget.build(seed_with_files_of_etcd)?;
-    let time = budget.size("-max_total_time=55", "-max_total_time=300");
+    seed_with_files_of_etcd()?;
+    let time = scope.size("-max_total_time=55", "-max_total_time=300");
     let limits = [time, "-rss_limit_mb=2048", "-timeout=20", "-max_len=65536"];
-    budget.rotate(capture(&mut fuzz(&["list"]))?.lines(), |target| {
-        budget.build(|| run_command(&mut fuzz(&["build", target])))?;
-        run_command(fuzz(&["run", target, "--", &format!("-seed={}", budget.seed())]).args(limits))
+    capture(&mut fuzz(&["list"]))?.lines().try_for_each(|target| {
+        run_command(fuzz(&["run", target, "--", &format!("-seed={}", scope.seed())]).args(limits))
     })
 }
 

@@ -4,8 +4,9 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
-use super::budget::Budget;
+use super::scope::Scope;
 use super::{ci, fuzzers, nextest};
 use crate::binaries::{self, build_fast, cargo, root, run_command};
 use crate::dist::{self, static_binary as shipped};
@@ -13,83 +14,78 @@ use crate::interop::{self, Extent};
 use crate::peers::{self, capture};
 use crate::{faults, guarantees, kube, mutants, operator, versions};
 
-/// A name, the budget in minutes, and the test.
-pub(super) type NightlyStep = (&'static str, u64, fn(&Budget) -> Result<(), String>);
+/// A name, and the test.
+type NightlyStep = (&'static str, fn(&Scope) -> Result<(), String>);
 
 pub(super) const STEPS: [NightlyStep; 24] = [
-    ("packages", 1, |budget| budget.build(shipped).and_then(|_| dist::run(Default::default()))),
-    ("promises", 15, promises),
-    ("crates", 5, crates),
-    ("members", 6, members),
-    ("shim", 2, |budget| tests(budget, &budget.build(|| build_fast(&[]))?, WITH_SHIM)),
-    ("etcd", 6, |budget| real(budget, "etcd")),
-    ("simulation", 5, simulation),
-    ("soak", 22, soak),
-    ("faults", 2, harness),
-    ("doctor", 2, doctor),
-    ("clients", 3, clients),
-    ("kube", 4, |budget| apiserver(budget, kube::EVERYDAY)),
-    ("kube-integration", 2, |budget| {
-        let server = budget.build(shipped)?;
-        budget.build(|| kube::integration(&server, true))?;
-        kube::integration(&server, false)
+    ("packages", |_| dist::run(Default::default())),
+    ("promises", promises),
+    ("crates", crates),
+    ("members", members),
+    ("shim", |scope| tests(scope, &build_fast(&[])?, WITH_SHIM)),
+    ("etcd", |scope| real(scope, "etcd")),
+    ("simulation", simulation),
+    ("soak", soak),
+    ("faults", |_| harness()),
+    ("doctor", |_| doctor()),
+    ("clients", clients),
+    ("kube", |_| kube::test(&shipped()?, kube::EVERYDAY)),
+    ("kube-integration", |_| kube::integration(&shipped()?)),
+    ("kube-migration", |_| kube::test(&shipped()?, "TestSwapUnderAPIServer")),
+    ("kube-failover", |_| kube::test(&shipped()?, "TestFailover")),
+    ("kube-undelete", |_| {
+        peers::ensure_with_packages()?;
+        kube::with_controllers(&shipped()?, "TestUndelete")
     }),
-    ("kube-migration", 3, |budget| apiserver(budget, "TestSwapUnderAPIServer")),
-    ("kube-failover", 2, |budget| apiserver(budget, "TestFailover")),
-    ("kube-undelete", 6, |budget| {
-        let server = budget.build(shipped)?;
-        budget.build(peers::ensure_with_packages)?;
-        budget.build(|| kube::with_controllers(&server, "^$"))?;
-        kube::with_controllers(&server, "TestUndelete")
-    }),
-    ("status-page", 2, status_page),
-    ("migrations", 2, migrations),
-    ("upgrade", 4, upgrade),
-    ("operator", 4, operations),
-    ("mutants", 3, mutants),
-    ("fuzzers", 3, fuzzers::run),
-    ("failpoints", 1, failpoints),
-    ("benches", 1, benches),
+    ("status-page", |_| kube::test(&build_fast(&[])?, "TestStatusPage")),
+    ("migrations", |_| versions::migrations(&shipped()?, &[])),
+    ("upgrade", |_| operator::upgrade(None)),
+    ("operator", operations),
+    ("mutants", mutants),
+    ("fuzzers", fuzzers::run),
+    ("failpoints", |_| failpoints()),
+    ("benches", |_| benches()),
 ];
+
+/// How long the step `simulation` begins new batches of seeds, unless the run is full.
+const SIMULATION_TIME: Duration = Duration::from_secs(240);
 
 const WITH_SHIM: &str = "package(kelson-tests) \
     & test(/^nightly::(clock|cluster_disk|transitions)::|::updates_after_a_move_|::with_users_a_learner_is_promoted/)";
 
 /// Builds the tests, and returns the command for those of the filter.
-fn nextest(budget: &Budget, server: &Path, filter: &str) -> Result<Command, String> {
-    let mut command = budget.build(|| {
-        peers::ensure_with_packages()?;
-        binaries::build_all()?;
-        nextest::command("nightly", server)
-    })?;
+fn nextest(scope: &Scope, server: &Path, filter: &str) -> Result<Command, String> {
+    peers::ensure_with_packages()?;
+    binaries::build_all()?;
+    let mut command = nextest::command("nightly", server)?;
     command.args(["--filterset", filter]);
-    command.env("KELSON_BACKUP_SEEDS", format!("{:?}", budget.seeds(0, budget.size(40, 1000))));
-    command.env("KELSON_MIXED_SEED", budget.seed().to_string());
-    command.env("KELSON_MIXED_SECONDS", budget.size("15", "300"));
-    command.env("KELSON_FUZZ_SECONDS", budget.size("10", "60")).env("KELSON_DRILLS", "all");
+    command.env("KELSON_BACKUP_SEEDS", format!("{:?}", scope.seeds(0, scope.size(40, 1000))));
+    command.env("KELSON_MIXED_SEED", scope.seed().to_string());
+    command.env("KELSON_MIXED_SECONDS", scope.size("15", "300"));
+    command.env("KELSON_FUZZ_SECONDS", scope.size("10", "60")).env("KELSON_DRILLS", "all");
     Ok(command)
 }
 
-fn tests(budget: &Budget, server: &Path, filter: &str) -> Result<(), String> {
-    run_command(&mut nextest(budget, server, filter)?)
+fn tests(scope: &Scope, server: &Path, filter: &str) -> Result<(), String> {
+    run_command(&mut nextest(scope, server, filter)?)
 }
 
-fn crates(budget: &Budget) -> Result<(), String> {
-    tests(budget, &budget.build(binaries::build_all)?, "not (package(kelson-tests) & kind(test))")
+fn crates(scope: &Scope) -> Result<(), String> {
+    tests(scope, &binaries::build_all()?, "not (package(kelson-tests) & kind(test))")
 }
 
-fn real(budget: &Budget, binary: &str) -> Result<(), String> {
+fn real(scope: &Scope, binary: &str) -> Result<(), String> {
     let filter = format!("binary_id(kelson-tests::{binary}) - ({WITH_SHIM})");
-    tests(budget, &budget.build(shipped)?, &filter)
+    tests(scope, &shipped()?, &filter)
 }
 
-fn members(budget: &Budget) -> Result<(), String> {
-    ageing(budget, &budget.build(shipped)?)?;
-    real(budget, "members")
+fn members(scope: &Scope) -> Result<(), String> {
+    ageing(scope, &shipped()?)?;
+    real(scope, "members")
 }
 
-pub(super) fn ageing(budget: &Budget, server: &Path) -> Result<(), String> {
-    run_command(nextest(budget, server, "test(/::ageing::/)")?.arg("--run-ignored=only"))
+pub(super) fn ageing(scope: &Scope, server: &Path) -> Result<(), String> {
+    run_command(nextest(scope, server, "test(/::ageing::/)")?.arg("--run-ignored=only"))
 }
 
 /// The run takes its seed from the clock, and prints it.
@@ -101,8 +97,8 @@ fn jepsen(server: &Path, line: &str) -> Command {
 }
 
 /// Runs every test that jepsen/claims.md cites.
-fn promises(budget: &Budget) -> Result<(), String> {
-    let server = budget.build(|| build_fast(&["jepsen"]))?;
+fn promises(scope: &Scope) -> Result<(), String> {
+    let server = build_fast(&["jepsen"])?;
     let mut filters = Vec::new();
     let mut commands = Vec::new();
     for test in guarantees::cited_tests()? {
@@ -114,7 +110,7 @@ fn promises(budget: &Budget) -> Result<(), String> {
         }
     }
     filters.dedup();
-    run_command(&mut nextest(budget, &server, &filters.join("|"))?)?;
+    run_command(&mut nextest(scope, &server, &filters.join("|"))?)?;
     commands.iter().try_for_each(|line| {
         let shorter = match line.split(' ').next() {
             Some("failover") => "--rounds=5",
@@ -123,122 +119,85 @@ fn promises(budget: &Budget) -> Result<(), String> {
             Some("migrate") => "--rounds=1",
             _ => "",
         };
-        ci::until_covered(&mut jepsen(&server, &format!("{line} {}", budget.size(shorter, ""))))
+        ci::until_covered(&mut jepsen(&server, &format!("{line} {}", scope.size(shorter, ""))))
     })
 }
 
-fn simulation(budget: &Budget) -> Result<(), String> {
-    let simulator = budget.build(|| build_fast(&["kelson-sim"]))?.with_file_name("kelson-sim");
+fn simulation(scope: &Scope) -> Result<(), String> {
+    let simulator = build_fast(&["kelson-sim"])?.with_file_name("kelson-sim");
     let simulate = |line: &str| run_command(Command::new(&simulator).args(line.split(' ')));
-    let members = budget.size(4, 5);
+    let members = scope.size(4, 5);
     for sync in [0, 700] {
         simulate(&format!("links --members={members} --sync={sync}"))?;
     }
-    budget.batches(125, |batch| {
+    let begun = Instant::now();
+    let goes_on = |_: &u64| scope.is_full || begun.elapsed() < SIMULATION_TIME;
+    (0..125).take_while(goes_on).try_for_each(|batch| {
         [("turmoil", 4), ("walk", 16), ("mixed", 16)].into_iter().try_for_each(|(kind, seeds)| {
-            simulate(&format!("{kind} --seeds={:?}", budget.seeds(batch, seeds)))
+            simulate(&format!("{kind} --seeds={:?}", scope.seeds(batch, seeds)))
         })
     })
 }
 
-/// Twenty minutes of faults. The record of the step stands for them, so they stay out of the ledger.
-fn soak(budget: &Budget) -> Result<(), String> {
-    let server = budget.build(|| build_fast(&["jepsen"]))?;
-    let mut soak = budget.build(|| faults::soak(&server))?;
-    soak.args(budget.size(["--hours=0.334", "--episode=90"], ["--hours=1", "--episode=300"]));
-    soak.arg("--ledger=target/nightly-soak.jsonl").arg(format!("--seed={}", budget.seed()));
+/// Twenty minutes of faults.
+fn soak(scope: &Scope) -> Result<(), String> {
+    let server = build_fast(&["jepsen"])?;
+    let mut soak = faults::soak(&server)?;
+    soak.args(scope.size(["--hours=0.334", "--episode=90"], ["--hours=1", "--episode=300"]));
+    soak.arg(format!("--seed={}", scope.seed()));
     run_command(soak.arg("--bin").arg(server))
 }
 
 /// Checks that the harness detects planted errors, and runs it with TLS. CI runs it without.
-fn harness(budget: &Budget) -> Result<(), String> {
-    let server = budget.build(|| build_fast(&["jepsen"]))?;
+fn harness() -> Result<(), String> {
+    let server = build_fast(&["jepsen"])?;
     run_command(Command::new(server.with_file_name("jepsen")).arg("selftest"))?;
     ci::until_covered(&mut jepsen(&server, "run --smoke --tls"))
 }
 
-fn doctor(budget: &Budget) -> Result<(), String> {
-    let server = budget.build(|| build_fast(&["jepsen"]))?;
+fn doctor() -> Result<(), String> {
+    let server = build_fast(&["jepsen"])?;
     let cases = capture(&mut jepsen(&server, "doctor --list"))?;
-    budget.rotate(cases.lines(), |case| run_command(jepsen(&server, "doctor").arg(case)))
+    cases.lines().try_for_each(|case| run_command(jepsen(&server, "doctor").arg(case)))
 }
 
-fn clients(budget: &Budget) -> Result<(), String> {
-    budget.build(peers::ensure)?;
-    budget.build(|| interop::prepare(Extent::All));
-    interop::differential(&budget.build(shipped)?, budget.seed(), budget.size(20, 200))?;
-    interop::test(&budget.build(shipped)?, "", Extent::All)
+fn clients(scope: &Scope) -> Result<(), String> {
+    peers::ensure()?;
+    interop::prepare(Extent::All);
+    interop::differential(&shipped()?, scope.seed(), scope.size(20, 200))?;
+    interop::test(&shipped()?, "", Extent::All)
 }
 
-fn apiserver(budget: &Budget, pattern: &str) -> Result<(), String> {
-    let server = budget.build(shipped)?;
-    budget.build(|| kube::test(&server, "^$"))?;
-    kube::test(&server, pattern)
-}
-
-fn status_page(budget: &Budget) -> Result<(), String> {
-    let server = budget.build(|| build_fast(&[]))?;
-    budget.build(|| kube::test(&server, "^$"))?;
-    kube::test(&server, "TestStatusPage")
-}
-
-fn migrations(budget: &Budget) -> Result<(), String> {
-    let server = budget.build(shipped)?;
-    budget.build(binaries::build_all)?;
-    budget.rotate(budget.build(versions::usual)?, |version| {
-        budget.build(|| versions::binary(version))?;
-        versions::migrations(&server, std::slice::from_ref(version))
+fn operations(scope: &Scope) -> Result<(), String> {
+    ["--members=3", "--members=5"].into_iter().try_for_each(|members| {
+        let minutes = scope.size("--minutes=3", "--minutes=45");
+        let seed = format!("--seed={}", scope.seed());
+        run_command(operator::command()?.args(["randomized", minutes, members, &seed]))
     })
 }
 
-fn upgrade(budget: &Budget) -> Result<(), String> {
-    budget.rotate(operator::RELEASED, |commit| {
-        let old = budget.build(|| operator::build_old(commit))?;
-        run_command(budget.build(operator::command)?.arg("upgrade").arg(old))
-    })
-}
-
-fn operations(budget: &Budget) -> Result<(), String> {
-    budget.rotate(["--members=3", "--members=5"], |members| {
-        let minutes = budget.size("--minutes=3", "--minutes=45");
-        let seed = format!("--seed={}", budget.seed());
-        run_command(budget.build(operator::command)?.args(["randomized", minutes, members, &seed]))
-    })
-}
-
-fn mutants(budget: &Budget) -> Result<(), String> {
-    budget.build(mutants::build)?;
-    let server = budget.build(binaries::build_all)?;
-    let names = guarantees::mutants(&dist::read(&root().join(guarantees::MUTANTS))?);
-    let names = Vec::from_iter(names.keys().map(|name| format!("--only={name}")));
-    // One command runs a test only once without a mutant, however many mutants it has to catch.
-    let groups = names.chunks(if budget.is_due() { names.len() } else { 1 });
-    budget.rotate(groups.map(Some).chain([None]), |group| match group {
-        Some(group) => {
-            run_command(Command::new(server.with_file_name("jepsen")).arg("mutants").args(*group))
-        }
-        None => run_command(
-            nextest(budget, &server, "test(mutants_are_found)")?.arg("--run-ignored=only"),
-        ),
-    })
+fn mutants(scope: &Scope) -> Result<(), String> {
+    mutants::build()?;
+    let server = binaries::build_all()?;
+    run_command(Command::new(server.with_file_name("jepsen")).arg("mutants"))?;
+    run_command(nextest(scope, &server, "test(mutants_are_found)")?.arg("--run-ignored=only"))
 }
 
 /// Tests the failpoints that etcd's robustness suite uses, and checks that the packages have none.
-fn failpoints(budget: &Budget) -> Result<(), String> {
-    let shipped = budget.build(shipped)?;
+fn failpoints() -> Result<(), String> {
+    let shipped = shipped()?;
     let bytes = fs::read(&shipped).map_err(|error| format!("{}: {error}", shipped.display()))?;
     let name = b"GOFAIL_HTTP";
     if bytes.windows(name.len()).any(|window| window == name) {
         return Err(format!("{} was built with failpoints", shipped.display()));
     }
     let tests = ["--features=kelson/failpoints,kelson-storage/failpoints", "--test=failpoints"];
-    budget.build(|| binaries::build(&tests))?;
+    binaries::build(&tests)?;
     run_command(nextest::command("nightly", &shipped)?.args(tests))
 }
 
 /// Under `cargo test`, criterion runs each benchmark once.
-fn benches(budget: &Budget) -> Result<(), String> {
+fn benches() -> Result<(), String> {
     let words = ["test", "--locked", "--profile=fast", "--package=kelson-benches", "--benches"];
-    budget.build(|| run_command(cargo().args(words).arg("--no-run")))?;
     run_command(cargo().args(words))
 }

@@ -20,7 +20,7 @@ fn checks() -> [Step<'static>; 5] {
 }
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let run = |steps: &[Step]| steps::run(steps, |_, has_passed| has_passed);
+    let run = |steps: &[Step]| steps::run(steps, |has_passed, _| has_passed);
     let build: Step = ("build", &build);
     if args.is_empty() {
         // A build leaves CPUs idle while one crate waits for another.
@@ -32,11 +32,8 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         });
     }
     let checks = [&checks()[..], &[build]].concat();
-    let is_step = |word: &String| {
-        word == "tests" || checks.iter().any(|(name, _)| *name == steps::present_name(word))
-    };
-    let words = args.iter().map(|word| if word == "clippy" { "build" } else { word });
-    let (mut names, patterns): (Vec<_>, Vec<_>) = words.map(str::to_owned).partition(is_step);
+    let is_step = |word: &String| word == "tests" || checks.iter().any(|(name, _)| name == word);
+    let (mut names, patterns): (Vec<_>, Vec<_>) = args.iter().cloned().partition(is_step);
     if !patterns.is_empty() {
         names.push("tests".to_owned());
     }
@@ -77,4 +74,22 @@ fn require(command: &str, component: &str) -> Result<(), String> {
     }
     run_command(Command::new("rustup").args(["component", "add", component]))
         .map_err(|error| format!("`cargo {command}` is missing: install {component} ({error})"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_cargo_test_takes_each_crate_of_the_product() {
+        let words = ["metadata", "--no-deps", "--format-version=1"];
+        let text = crate::peers::capture(cargo().args(words).current_dir(binaries::root()));
+        let all: serde_json::Value = serde_json::from_str(&text.expect("metadata")).expect("JSON");
+        let defaults = all["workspace_default_members"].to_string();
+        for entry in binaries::root().join("crates").read_dir().expect("the crates").flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let is_product = !["testkit", "workspace-hack", "xtask"].contains(&&name[..]);
+            assert_eq!(defaults.contains(&format!("/crates/{name}#")), is_product, "{name}");
+        }
+    }
 }

@@ -292,6 +292,7 @@ fn a_slow_disk_shows_in_metrics_and_logs_as_in_etcd() {
 mod slow {
     use super::*;
 
+    /// Without the bound, the entries that a member takes ahead of its disk exceed its memory limit.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_member_serves_beside_its_hung_disk_up_to_a_bound_and_recovers() {
         let held = Held::start(&["--memory-limit=268435456"]);

@@ -250,6 +250,7 @@ fn writes_become_durable_during_a_defragmentation_and_reach_the_copy() {
     fixture.ok(revoke_op(lease));
 }
 
+/// A removed member must not run on until its defragmentation ends.
 #[test]
 fn a_stop_gives_up_a_defragmentation_and_leaves_no_copy() {
     let mut fixture = Fixture::with(small);
