@@ -28,7 +28,7 @@ pub(crate) enum Feature {
     Readers,
     /// Members change between etcd and Kelson
     Migrations,
-    /// The members begin with an earlier version
+    /// The members begin with the last release
     Upgrade,
     /// The peer URLs have names, which a name server of the run knows
     Names,
@@ -36,13 +36,12 @@ pub(crate) enum Feature {
     Proxies,
 }
 
-/// etcd and the earlier version apply some writes that they refuse for the quota. And the members begin
-/// with only one of these two. A proxy cannot read TLS, and the earlier version applies a repeated write twice.
-const CONFLICTS: [[Feature; 2]; 5] = [
+/// etcd applies some writes that it refuses for the quota. The members begin as etcd or as the last release,
+/// not as both. A proxy cannot read TLS, and the last release applies a repeated write twice.
+const CONFLICTS: [[Feature; 2]; 4] = [
     [Feature::Proxies, Feature::Tls],
     [Feature::Proxies, Feature::Upgrade],
     [Feature::Migrations, Feature::Quota],
-    [Feature::Upgrade, Feature::Quota],
     [Feature::Migrations, Feature::Upgrade],
 ];
 

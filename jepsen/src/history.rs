@@ -246,12 +246,6 @@ pub(crate) enum Note {
         revision: i64,
         key: String,
     },
-    /// Until now, the member ran the earlier version, whose watch headers may name revisions that are
-    /// still to come.
-    Upgraded {
-        member: usize,
-        at: u64,
-    },
 }
 
 /// A transaction on lists. It takes two operations on the store.

@@ -93,7 +93,7 @@ pub(crate) struct PlanArgs {
     #[arg(long, value_name = "PATH")]
     etcd_bin: Option<PathBuf>,
     /// The earlier Kelson of the feature `upgrade`
-    #[arg(long, value_name = "PATH", default_value_os_t = built("old/f9b9dbb/target/debug/kelson"))]
+    #[arg(long, value_name = "PATH", default_value_os_t = built("old/7275a2ae/target/debug/kelson"))]
     old_bin: PathBuf,
     /// Without it, the time
     #[arg(long)]

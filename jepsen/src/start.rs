@@ -63,11 +63,7 @@ impl Run {
         let ops = Recorder::create(&file("history.jsonl"))?;
         let notes = Recorder::create(&file("notes.jsonl"))?;
         let load = Arc::new(Load::new(clock, ops, notes, members.clone(), &plan));
-        let watchers = Watchers::new(
-            clock,
-            Recorder::create(&file("watch.jsonl"))?,
-            !plan.has(Feature::Upgrade),
-        );
+        let watchers = Watchers::new(clock, Recorder::create(&file("watch.jsonl"))?);
         let monitor = Monitor::new(clock, Recorder::create(&file("leaders.jsonl"))?);
         let steps = Recorder::create(&file("steps.jsonl"))?;
         let faults = Recorder::create(&file("faults.jsonl"))?;

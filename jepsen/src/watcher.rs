@@ -29,16 +29,10 @@ pub(crate) struct Watchers {
     /// Members whose watchers stop before the run ends.
     left: Mutex<BTreeSet<usize>>,
     stop: AtomicBool,
-    /// Whether a stream may resume after the revision in a header, which the earlier version forbids.
-    trusts_headers: bool,
 }
 
 impl Watchers {
-    pub(crate) fn new(
-        clock: Clock,
-        records: Recorder<WatchRecord>,
-        trusts_headers: bool,
-    ) -> Arc<Self> {
+    pub(crate) fn new(clock: Clock, records: Recorder<WatchRecord>) -> Arc<Self> {
         Arc::new(Self {
             clock,
             records,
@@ -46,7 +40,6 @@ impl Watchers {
             reached: Mutex::default(),
             left: Mutex::default(),
             stop: AtomicBool::new(false),
-            trusts_headers,
         })
     }
 
@@ -142,9 +135,8 @@ impl Watchers {
         let events: Vec<Event> = response.events.iter().map(event).collect();
         if let Some(last) = events.last() {
             // Every other stream resumes as grpc-proxy does.
-            let by_header = self.trusts_headers
-                && stream.is_multiple_of(2)
-                && header_is_position(&Spec::default(), &events);
+            let by_header =
+                stream.is_multiple_of(2) && header_is_position(&Spec::default(), &events);
             self.reach(member, if by_header { header } else { last.revision });
         }
         let more = response.fragment;

@@ -20,7 +20,7 @@ pub(crate) fn soak(server: &Path) -> Result<Command, String> {
     peers::ensure()?;
     let mut soak = Command::new(server.with_file_name("jepsen"));
     soak.args(["soak", "--store=target/jepsen", "--old-bin"])
-        .arg(operator::build_old(operator::RELEASED[0])?);
+        .arg(operator::build_old(operator::LAST_RELEASE)?);
     soak.current_dir(root());
     Ok(soak)
 }

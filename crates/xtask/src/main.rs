@@ -111,9 +111,9 @@ enum Command {
         #[arg(allow_hyphen_values = true)]
         flags: Vec<String>,
     },
-    /// From each released version and back, under load
+    /// From the last release and back, under load
     Upgrade {
-        /// Only from this binary; without it, the versions are built from the history
+        /// Only from this binary; without it, the release is built from the history
         #[arg(long, value_name = "PATH")]
         old: Option<PathBuf>,
     },

@@ -7,8 +7,8 @@ use std::process::Command;
 use crate::binaries::{cargo, root, run_command};
 use crate::{binaries, peers};
 
-/// The released versions. A cluster must be able to upgrade from each, and to go back to it.
-pub(crate) const RELEASED: [&str; 3] = ["f9b9dbb", "3f8217c6", "be5ab7da"];
+/// A running cluster must be able to upgrade from this commit, and to go back to it.
+pub(crate) const LAST_RELEASE: &str = "7275a2ae";
 
 pub(crate) fn randomized(args: &[String]) -> Result<(), String> {
     run_command(command()?.arg("randomized").args(args))
@@ -17,7 +17,7 @@ pub(crate) fn randomized(args: &[String]) -> Result<(), String> {
 pub(crate) fn upgrade(old: Option<PathBuf>) -> Result<(), String> {
     let from = |old: PathBuf| run_command(command()?.arg("upgrade").arg(old));
     match old {
-        None => RELEASED.into_iter().try_for_each(|commit| from(build_old(commit)?)),
+        None => from(build_old(LAST_RELEASE)?),
         Some(path) => {
             from(path.canonicalize().map_err(|e| format!("--old {}: {e}", path.display()))?)
         }

@@ -31,7 +31,7 @@ pub(super) fn check(notes: &[Note], ops: &[Op], log: &Log, findings: &mut Findin
                     findings.add(Rule::WrongCache, format!("[{at:.4} member {member}] {text}"));
                 }
             }
-            Note::Lists(_) | Note::Upgraded { .. } => {}
+            Note::Lists(_) => {}
         }
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::log::brief;
 use super::{Findings, Log, Rule};
-use crate::history::{Event, History, Note, Spec, WatchRecord, WatchWhat, header_is_position};
+use crate::history::{Event, History, Spec, WatchWhat, header_is_position};
 
 /// The progress of one stream.
 #[derive(Default)]
@@ -29,13 +29,6 @@ struct Stream {
 pub(super) fn check(history: &History, log: &Log, compacted: i64, findings: &mut Findings) {
     let mut streams: BTreeMap<u64, Stream> = BTreeMap::new();
     let mut wanted = MatchingRevisions::default();
-    let upgrades = Vec::from_iter(history.notes.iter().filter_map(|note| match note {
-        Note::Upgraded { member, at } => Some((*member, *at)),
-        _ => None,
-    }));
-    let is_of_earlier_version = |record: &WatchRecord| {
-        upgrades.iter().any(|(member, at)| record.member == *member && record.at < *at)
-    };
     for record in &history.watches {
         let stream = streams.entry(record.stream).or_insert_with(|| Stream {
             number: record.stream,
@@ -60,7 +53,7 @@ pub(super) fn check(history: &History, log: &Log, compacted: i64, findings: &mut
                     stream.contents(group, log, compacted, findings);
                     stream.twice(group, findings);
                 }
-                if header_is_position(&stream.spec, &events) && !is_of_earlier_version(record) {
+                if header_is_position(&stream.spec, &events) {
                     stream.header(*revision, wanted.of(&stream.spec, log), findings);
                 }
             }
@@ -210,9 +203,10 @@ impl Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::history::WatchRecord;
 
     #[test]
-    fn only_the_earlier_version_may_name_a_revision_that_is_still_to_come() {
+    fn no_header_may_name_a_revision_that_is_still_to_come() {
         let events = |revision| {
             let event = Event { revision, key: "k/a".to_owned(), put: None, before: None };
             WatchWhat::Events { revision: 3, events: vec![event], more: false }
@@ -220,13 +214,9 @@ mod tests {
         let stream = [WatchWhat::Started { from: 2, spec: Spec::default() }, events(2), events(3)];
         let watches =
             stream.map(|what| WatchRecord { stream: 1, member: 1, at: 10, what }).to_vec();
-        for (member, at, gaps) in [(1, 11, 0), (1, 9, 1), (2, 11, 1)] {
-            let notes = vec![Note::Upgraded { member, at }];
-            let history = History { watches: watches.clone(), notes, ..History::default() };
-            let log = Log::merge(&watches, 0, &mut Findings::default());
-            let mut findings = Findings::default();
-            check(&history, &log, 0, &mut findings);
-            assert_eq!(findings.all.len(), gaps, "member {member} at {at}");
-        }
+        let log = Log::merge(&watches, 0, &mut Findings::default());
+        let mut findings = Findings::default();
+        check(&History { watches, ..History::default() }, &log, 0, &mut findings);
+        assert_eq!(findings.all.len(), 1);
     }
 }

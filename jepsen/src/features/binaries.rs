@@ -6,7 +6,6 @@ use kelson_random::Rng;
 
 use crate::attack::attack;
 use crate::feature::Feature;
-use crate::history::Note;
 use crate::migration::{to_etcd, to_kelson, until_healthy};
 use crate::nemesis::Fault;
 use crate::run::{Run, Step};
@@ -22,7 +21,6 @@ pub(super) async fn upgrade(run: &Run) -> io::Result<()> {
     let olds = run.cluster.lock().olds.clone();
     for member in olds {
         migration(run, member, "the new Kelson", to_kelson(run, member)).await?;
-        run.load.notes.add(Note::Upgraded { member, at: run.clock.now() });
         let fault = rng.pick(&[Fault::KillLeader, Fault::KillFollower, Fault::IsolateLeader]);
         let faults = vec![fault.name().to_owned()];
         let entry = Entry { faults, calm_ms: 1000, hold_ms: 2000, draw: rng.draw() };

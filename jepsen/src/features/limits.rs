@@ -57,20 +57,18 @@ async fn measure_files(run: &Run) -> Vec<(f64, u64)> {
 async fn ask_members(run: &Run) -> Limits {
     let mut limits = Limits::default();
     let mut clients = std::collections::BTreeMap::new();
-    // The limit holds for an upgraded member only once it serves, because its start converts the files.
-    let mut unconverted = run.cluster.lock().olds.clone();
     while !run.load.stopped() {
-        let (members, olds) = {
+        let members = {
             let cluster = run.cluster.lock();
             let running = cluster.running();
-            let is_tested = |it: &&usize| !cluster.etcds.contains(it) && !unconverted.contains(it);
+            let is_tested = |it: &&usize| !cluster.etcds.contains(it) && !cluster.olds.contains(it);
             for member in running.iter().filter(is_tested) {
                 let bytes = cluster.memory(*member).unwrap_or_default().anonymous;
                 if bytes > limits.most_memory.0 {
                     limits.most_memory = (bytes, *member, run.clock.seconds());
                 }
             }
-            (running, cluster.olds.clone())
+            running
         };
         let asked = members.into_iter().map(|member| {
             let client = clients.remove(&member).unwrap_or_else(|| Client::new(member, EVERY));
@@ -81,7 +79,6 @@ async fn ask_members(run: &Run) -> Limits {
         let now = run.clock.seconds();
         for (member, status, client) in answers.into_iter().flatten() {
             clients.insert(member, client);
-            unconverted.retain(|it| *it != member || olds.contains(it));
             let quota = u64::try_from(status.db_size_quota).ok().filter(|quota| *quota > 0);
             limits.quota = limits.quota.into_iter().chain(quota).min();
             if status.header.is_some_and(|header| header.member_id == status.leader) {

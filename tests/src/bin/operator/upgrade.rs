@@ -41,10 +41,6 @@ fn play(site: &Site, etcds: usize) -> Option<()> {
     stage(site, rng)?;
     for binary in [Binary::Kelson, Binary::Old] {
         for machine in changing.clone() {
-            if binary == Binary::Old {
-                // It cannot open the newer layout of the state, but it takes over etcd's files.
-                calmly(site, "export", rng, |job| members::hand_back(job, machine, true))?;
-            }
             calmly(site, "change", rng, |job| members::migrate(job, machine, binary))?;
             count(DONE, format!("a member changes to {binary:?}"), 1);
             stage(site, rng)?;
