@@ -43,6 +43,7 @@ mod attack;
 mod ballast;
 mod bulk;
 mod call;
+#[path = "../fabric/src/capture.rs"]
 mod capture;
 mod check;
 mod client;
@@ -50,6 +51,7 @@ mod cluster;
 mod commands;
 mod dial;
 mod doctor;
+#[path = "../fabric/src/lib.rs"]
 mod fabric;
 mod fault;
 mod feature;
@@ -66,6 +68,7 @@ mod scenario;
 mod schedule;
 mod selftest;
 mod start;
+#[path = "../fabric/src/sys.rs"]
 mod sys;
 mod timeline;
 mod tool;

@@ -22,6 +22,7 @@ pub mod http;
 #[cfg(feature = "grpc")]
 pub mod ledger;
 pub mod member;
+#[path = "../../../jepsen/fabric/src/names.rs"]
 pub mod names;
 pub mod page;
 #[cfg(feature = "grpc")]

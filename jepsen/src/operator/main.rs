@@ -28,7 +28,7 @@ mod members;
 mod randomized;
 mod site;
 /// The lab has the same task. It is part of a binary, so it cannot be a dependency.
-#[path = "../../../../crates/lab/src/sockets.rs"]
+#[path = "../../../crates/lab/src/sockets.rs"]
 mod sockets;
 mod upgrade;
 mod whole;
