@@ -12,7 +12,7 @@ use crate::fault::{Class, FaultRecord, Outcome};
 use crate::history::Outcome as Answer;
 use crate::nemesis::{Fault, InstalledFault};
 use crate::report::Extra;
-use crate::run::{Run, Spread, Step};
+use crate::run::{Run, Step};
 use crate::schedule::{Entry, Schedule, fault};
 
 /// Time in which all members must serve again after an attack.
@@ -46,11 +46,8 @@ pub(crate) async fn carry_out(
 }
 
 pub(crate) fn recovery_times(seconds: Vec<f64>) -> Extra {
-    let spread = Spread::of(seconds);
-    vec![
-        ("heal to all members serving, median".into(), spread.median, "s".into()),
-        ("heal to all members serving, max".into(), spread.max, "s".into()),
-    ]
+    let longest = seconds.into_iter().fold(0.0, f64::max);
+    vec![("heal to all members serving, max".into(), longest, "s".into())]
 }
 
 /// Executes one attack. Returns how many seconds the recovery took, or none if the run cannot

@@ -212,11 +212,14 @@ impl Client {
         Ok(Answer { revision: revision(answer.header), ..done() })
     }
 
-    async fn members(&self) -> Result<Answer, Status> {
+    pub(crate) async fn member_list(&self) -> Result<Vec<pb::Member>, Status> {
         let mut cluster = ClusterClient::new(self.channel.clone());
         let request = pb::MemberListRequest { linearizable: true };
-        let answer = self.bounded(cluster.member_list(request)).await?;
-        let members = wire::members(&answer.members);
+        Ok(self.bounded(cluster.member_list(request)).await?.members)
+    }
+
+    async fn members(&self) -> Result<Answer, Status> {
+        let members = wire::members(&self.member_list().await?);
         Ok(Answer { detail: Detail { members, ..Default::default() }, ..done() })
     }
 
@@ -265,9 +268,7 @@ impl Client {
 
     /// The id of the member with this peer URL.
     pub(crate) async fn member_at(&self, peer_url: &str) -> Result<Option<u64>, Status> {
-        let mut cluster = ClusterClient::new(self.channel.clone());
-        let request = pb::MemberListRequest { linearizable: true };
-        let members = self.bounded(cluster.member_list(request)).await?.members;
+        let members = self.member_list().await?;
         let has_url = |member: &&pb::Member| member.peer_ur_ls.iter().any(|url| url == peer_url);
         Ok(members.iter().find(has_url).map(|member| member.id))
     }

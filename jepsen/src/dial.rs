@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use hyper_util::rt::TokioIo;
+use kelson_fabric as fabric;
 use kelson_testkit::certs::Authority;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -21,8 +22,6 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Endpoint, Error};
 use tonic::{GrpcMethod, Request, Status};
-
-use crate::fabric;
 
 /// Unset without `--tls`.
 static TLS: OnceLock<Tls> = OnceLock::new();
@@ -68,6 +67,7 @@ const ADDRESSES: usize = 254;
 pub(crate) static HAS_NAMES: AtomicBool = AtomicBool::new(false);
 pub(crate) static HAS_PROXIES: AtomicBool = AtomicBool::new(false);
 
+pub(crate) const CLIENT_PORT: u16 = 2379;
 pub(crate) const PEER_PORT: u16 = 2380;
 /// Where a member listens behind its proxy.
 pub(crate) const PROXIED_PORT: u16 = 2381;
@@ -79,7 +79,7 @@ fn url(host: impl Display, port: u16) -> String {
 
 /// The URL on which a member listens for clients.
 pub(crate) fn client_url(member: usize) -> String {
-    url(fabric::address(member), 2379)
+    url(fabric::address(member), CLIENT_PORT)
 }
 
 /// The URL at which its peers call a member.
@@ -132,7 +132,7 @@ async fn connect(member: usize, tls: &Tls) -> io::Result<TokioIo<TlsStream<TcpSt
     // `client.rs` concludes from this text that no request was sent, as from that of tonic.
     let refused =
         |error: io::Error| io::Error::new(error.kind(), format!("tcp connect error: {error}"));
-    let stream = TcpStream::connect((address, 2379)).await.map_err(refused)?;
+    let stream = TcpStream::connect((address, CLIENT_PORT)).await.map_err(refused)?;
     stream.set_nodelay(true)?;
     let name = ServerName::IpAddress(std::net::IpAddr::V4(address).into());
     TlsConnector::from(tls.client.clone()).connect(name, stream).await.map(TokioIo::new)

@@ -4,12 +4,12 @@ use std::io;
 use std::time::Duration;
 
 use crate::call::PREFIX;
-use crate::capture::CAPTURE;
 use crate::check::{self};
 use crate::client::{Client, get, list};
 use crate::history::{Call, Final, History, Outcome, Recorder, SPARSE};
 use crate::plan::Plan;
 use crate::report::{self, Extra};
+use crate::run::CAPTURE;
 use crate::run::{Run, Verdict, tally};
 
 /// Starts a run, lets `work` act on it, and checks it. `work` returns its measurements.

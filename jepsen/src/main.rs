@@ -4,11 +4,9 @@
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `sys`: system calls for namespaces, mounts and processes.
+//! - `sys`: system calls for mounts and processes.
 //! - `wait`: waits for a condition.
 //! - `feature`: what a run can have besides its workload and faults.
-//! - `capture`: records the packets of a run.
-//! - `fabric`: the network between the members.
 //! - `dial`: connections to the members.
 //! - `cluster`: the members as processes.
 //! - `plan`: the parameters of a run.
@@ -34,25 +32,20 @@
 //! - `schedule`: which faults come when.
 //! - `attack`: carries a schedule out.
 //! - `features`: users, backups, limits and more, beside the faults.
-//! - `bulk`: runs with much data.
+//! - `operator`: the tasks of an operator under faults, and upgrades.
 //! - `scenario`: directed runs.
 //! - `selftest`: proves that the checks find planted errors.
 //! - `commands`: what `jepsen` can be asked to do.
 
 mod attack;
 mod ballast;
-mod bulk;
 mod call;
-#[path = "../fabric/src/capture.rs"]
-mod capture;
 mod check;
 mod client;
 mod cluster;
 mod commands;
 mod dial;
 mod doctor;
-#[path = "../fabric/src/lib.rs"]
-mod fabric;
 mod fault;
 mod feature;
 mod features;
@@ -61,6 +54,7 @@ mod history;
 mod migration;
 mod monitor;
 mod nemesis;
+mod operator;
 mod plan;
 mod report;
 mod run;
@@ -68,7 +62,6 @@ mod scenario;
 mod schedule;
 mod selftest;
 mod start;
-#[path = "../fabric/src/sys.rs"]
 mod sys;
 mod timeline;
 mod tool;
@@ -97,14 +90,14 @@ enum Command {
     Shrink(commands::shrink::Args),
     /// Check a recorded run again and draw its timeline
     Report(commands::report::Args),
-    /// Kill the leader under load, and measure until the next write
-    Failover(commands::failover::Args),
-    /// Compare etcd and Kelson far apart and on slow disks
-    Distance(commands::distance::Args),
-    /// Partitions, loss, delay and a pause, one after another
+    /// Mixes of faults, which must leave the clients of Kelson no worse off than those of etcd
+    Mixes(commands::mixes::Args),
+    /// Two tasks of an operator at a time, under faults
+    Operator(operator::Args),
+    /// From --old-bin to this version and back, under load
+    Upgrade(plan::PlanArgs),
+    /// Partitions, loss, delay, a pause and a kill, one after another
     Smoke(commands::presets::Args),
-    /// Replace members under load, and catch up a large database
-    Replace(commands::replace::Args),
     /// Migrate from etcd to Kelson and back, one member at a time
     Migrate(commands::migrate::Args),
     /// Random faults, up to two at a time
@@ -113,8 +106,6 @@ enum Command {
     Doctor(commands::doctor::Args),
     /// Restart a follower with an empty disk
     Wiped(commands::wiped::Args),
-    /// Run a command against etcd and Kelson, and compare
-    Both(commands::both::Args),
     /// Break one promise at a time; each must be noticed
     Mutants(commands::mutants::Args),
     /// Stores with known flaws; each flaw must be found
@@ -133,15 +124,14 @@ fn main() -> ExitCode {
         Command::Replay(args) => commands::replay::run(args),
         Command::Shrink(args) => commands::shrink::run(args),
         Command::Report(args) => commands::report::run(args),
-        Command::Failover(args) => commands::failover::run(args),
-        Command::Distance(args) => commands::distance::run(args),
+        Command::Mixes(args) => commands::mixes::run(args),
+        Command::Operator(args) => operator::randomized(args),
+        Command::Upgrade(args) => operator::upgrade(args),
         Command::Smoke(args) => commands::presets::smoke(args),
-        Command::Replace(args) => commands::replace::run(args),
         Command::Migrate(args) => commands::migrate::run(args),
         Command::Storm(args) => commands::presets::storm(args),
         Command::Doctor(args) => commands::doctor::run(args),
         Command::Wiped(args) => commands::wiped::run(args),
-        Command::Both(args) => commands::both::run(args),
         Command::Mutants(args) => commands::mutants::run(args),
         Command::KnownBad(args) => commands::known_bad::run(args),
         Command::Check { dir } => check_again(&dir),
@@ -176,7 +166,7 @@ mod tests {
     fn what_no_command_uses_is_an_error() {
         <Command as clap::CommandFactory>::command().debug_assert();
         let is_taken = |line: &str| Command::try_parse_from(line.split(' ')).is_ok();
-        assert!(is_taken("jepsen failover --rounds 7") && is_taken("jepsen failover --rounds=7"));
-        assert!(!is_taken("jepsen failover --round 7") && !is_taken("jepsen run --smoke --calm"));
+        assert!(is_taken("jepsen migrate --rounds 7") && is_taken("jepsen migrate --rounds=7"));
+        assert!(!is_taken("jepsen migrate --round 7") && !is_taken("jepsen run --smoke --calm"));
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use kelson_image::Kind;
 
-use crate::cluster::Target;
+use crate::cluster::{Setup, Target};
 use crate::feature::{Feature, built};
 
 /// The parameters of a run.
@@ -63,6 +63,23 @@ impl Plan {
         self.into.clone().unwrap_or_else(|| self.store.join(named))
     }
 
+    /// How its members start.
+    pub(crate) fn setup(&self) -> Setup {
+        Setup {
+            target: self.target,
+            bin: self.bin.clone(),
+            etcd_bin: self.etcd_bin.clone(),
+            old_bin: self.old_bin.clone(),
+            environment: self.environment.clone(),
+            extra: self.extra.clone(),
+            dir: self.dir(),
+            disk: self.disk,
+            // A member wants 256 MiB free and keeps up to four log segments of 64 MiB. The image is sparse.
+            disk_mib: if self.filler_mib() > 0 { 4096 } else { 1024 },
+            shim: self.shim.clone(),
+        }
+    }
+
     /// How much data lies beside the keys of the workload. Unit: MiB.
     pub(crate) fn filler_mib(&self) -> u64 {
         match self.has(Feature::Memory) {
@@ -92,7 +109,7 @@ pub(crate) struct PlanArgs {
     etcd_members: u8,
     #[arg(long, value_name = "PATH")]
     etcd_bin: Option<PathBuf>,
-    /// The earlier Kelson of the feature `upgrade`
+    /// The last release, for the command and the feature `upgrade`
     #[arg(long, value_name = "PATH", default_value_os_t = built("old/7275a2ae/target/debug/kelson"))]
     old_bin: PathBuf,
     /// Without it, the time

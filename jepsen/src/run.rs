@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use kelson_fabric::{CONTROLLER, Fabric};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::task::JoinHandle;
@@ -16,7 +17,6 @@ use crate::call::PREFIX;
 use crate::check::Violation;
 use crate::client::{Client, get};
 use crate::cluster::Cluster;
-use crate::fabric::{CONTROLLER, Fabric};
 use crate::fault::FaultRecord;
 use crate::feature::Feature;
 use crate::history::{Clock, History, Outcome, Recorder};
@@ -25,6 +25,9 @@ use crate::plan::Plan;
 use crate::watcher::Watchers;
 use crate::workload::{self, Load, Shape};
 use crate::{sys, wait};
+
+/// The packets of a run, in its directory. The file is kept if the run found a violation.
+pub(crate) const CAPTURE: &str = "packets.pcap";
 
 /// A fault or another step of a run, for the report.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -242,27 +245,6 @@ impl Run {
     }
 }
 
-/// Percentiles by the nearest-rank method.
-#[derive(Clone, Copy, Debug, Default, Serialize)]
-pub(crate) struct Spread {
-    pub(crate) count: usize,
-    pub(crate) median: f64,
-    pub(crate) p99: f64,
-    pub(crate) max: f64,
-}
-
-impl Spread {
-    pub(crate) fn of(mut values: Vec<f64>) -> Self {
-        values.sort_by(f64::total_cmp);
-        let Some(last) = values.last() else { return Self::default() };
-        let rank = |share: f64| {
-            let index = (share * values.len() as f64).ceil() as usize;
-            values[index.clamp(1, values.len()) - 1]
-        };
-        Self { count: values.len(), median: rank(0.5), p99: rank(0.99), max: *last }
-    }
-}
-
 /// Counts operations by kind and outcome: ok, fail, unknown.
 pub(crate) fn tally(history: &History) -> std::collections::BTreeMap<&'static str, [usize; 3]> {
     let mut table: std::collections::BTreeMap<&'static str, [usize; 3]> = Default::default();
@@ -281,17 +263,4 @@ pub(crate) fn tally(history: &History) -> std::collections::BTreeMap<&'static st
 pub(crate) fn existing(path: &str) -> Result<&Path, String> {
     let path = Path::new(path);
     if path.is_dir() { Ok(path) } else { Err(format!("no run directory at {}", path.display())) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn percentiles_are_values_that_were_measured() {
-        let spread = Spread::of((1..=50).map(f64::from).collect());
-        assert_eq!((spread.median, spread.p99, spread.max), (25.0, 50.0, 50.0));
-        let two = Spread::of(vec![2.0, 1.0]);
-        assert_eq!((two.count, two.median, two.p99), (2, 1.0, 2.0));
-    }
 }

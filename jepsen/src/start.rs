@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize};
 use std::time::Duration;
 
+use kelson_fabric::Fabric;
 use parking_lot::Mutex;
 
 use crate::cluster::{Cluster, Setup};
 use crate::dial;
-use crate::fabric::Fabric;
 use crate::feature::Feature;
 use crate::history::{Clock, Recorder};
 use crate::monitor::Monitor;
@@ -33,19 +33,7 @@ impl Run {
             extra.extend(dial::use_tls(&dir)?);
         }
         report::describe(&plan, &dir)?;
-        let setup = Setup {
-            target: plan.target,
-            bin: plan.bin.clone(),
-            etcd_bin: plan.etcd_bin.clone(),
-            old_bin: plan.old_bin.clone(),
-            environment: plan.environment.clone(),
-            extra,
-            dir: dir.clone(),
-            disk: plan.disk,
-            // A member wants 256 MiB free and keeps up to four log segments of 64 MiB. The image is sparse.
-            disk_mib: if plan.filler_mib() > 0 { 4096 } else { 1024 },
-            shim: plan.shim.clone(),
-        };
+        let setup = Setup { extra, ..plan.setup() };
         let mut cluster = Cluster::new(setup, fabric.clone())?;
         let members: Vec<usize> = (1..=plan.members).collect();
         if plan.etcd_members > 0 {

@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::basics::{TIMEOUT, eventually, free_port};
-use crate::http::http_get;
+use crate::http::http_get_at;
 use crate::member::{HEALTH, Member};
 
 /// A flag for tests without elections: members then keep their leader even if the machine stalls
@@ -303,7 +303,8 @@ impl Cluster {
     pub fn wait_for_release(&self, index: usize, release: &str) {
         let wanted = format!(r#""etcdcluster":"{release}."#);
         eventually(&wanted, || {
-            let (_, text) = http_get(self.client_port(index), "/version").unwrap_or_default();
+            let address = self.members[index].address(self.client_port(index));
+            let (_, text) = http_get_at(address, "/version").unwrap_or_default();
             if text.contains(&wanted) { Ok(()) } else { Err(text) }
         });
     }

@@ -30,8 +30,8 @@ pub fn ask(port: u16, method: &str, path: &str, headers: &str) -> io::Result<Ans
     ask_at(([127, 0, 0, 1], port).into(), method, path, headers)
 }
 
-/// Like [`ask`], for a member on another loopback address.
-pub fn ask_at(address: SocketAddr, method: &str, path: &str, headers: &str) -> io::Result<Answer> {
+/// Like [`ask`], for a member on another address.
+fn ask_at(address: SocketAddr, method: &str, path: &str, headers: &str) -> io::Result<Answer> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(TIMEOUT / 3))?;
     let host = if headers.contains("Host:") { "" } else { "Host: 127.0.0.1\r\n" };
@@ -50,7 +50,7 @@ pub fn http_get(port: u16, path: &str) -> Option<(u16, String)> {
     http_get_at(([127, 0, 0, 1], port).into(), path)
 }
 
-/// Like [`http_get`], for a member on another loopback address.
+/// Like [`http_get`], for a member on another address.
 pub fn http_get_at(address: SocketAddr, path: &str) -> Option<(u16, String)> {
     ask_at(address, "GET", path, "").ok().map(|answer| (answer.status, answer.body))
 }

@@ -7,8 +7,7 @@
 //! - `certs`: certificates.
 //! - `http`: plain HTTP requests.
 //! - `page`: orders for the library that injects faults into system calls.
-//! - `names`: a name server that can be slow or down.
-//! - `stall`: stalls single threads of a process.
+//! - `stall`: stalls single threads of a process, or its syncs.
 //! - `member`: one member as a process.
 //! - `cluster`: several members.
 //! - `proxy`: a TCP proxy that holds bytes back.
@@ -22,8 +21,6 @@ pub mod http;
 #[cfg(feature = "grpc")]
 pub mod ledger;
 pub mod member;
-#[path = "../../../jepsen/fabric/src/names.rs"]
-pub mod names;
 pub mod page;
 #[cfg(feature = "grpc")]
 pub mod proxy;

@@ -1,7 +1,9 @@
-//! One member as a process, either etcd or Kelson, on loopback ports of its own. Dropping it kills the
+//! One member as a process, either etcd or Kelson, by default on loopback ports of its own. Dropping it kills the
 //! process. A method panics with the end of the member's log, unless its name begins with `try`.
 
 use std::fs::{self, OpenOptions};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -9,7 +11,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 use crate::basics::{TIMEOUT, free_port};
-use crate::http::http_ok;
+use crate::http::http_get_at;
 
 /// Returns 200 once a member serves requests, even while an alarm is active.
 pub(crate) const HEALTH: &str = "/health?exclude=NOSPACE&exclude=CORRUPT";
@@ -27,6 +29,8 @@ pub struct Member {
     pub data_dir: PathBuf,
     /// The file that receives the log of each start.
     pub log_path: PathBuf,
+    /// The address of its ports.
+    pub host: Ipv4Addr,
     /// Serves clients without TLS.
     pub client_port: u16,
     /// Serves the other members.
@@ -43,6 +47,8 @@ pub struct Member {
     pub env: Vec<(&'static str, PathBuf)>,
     /// Time limit for a start or an end.
     pub patience: Duration,
+    /// Starts its process, for example in a network namespace.
+    pub launcher: Box<dyn Fn(Command) -> io::Result<Child> + Send + Sync>,
     child: Option<Child>,
     dir: Option<tempfile::TempDir>,
 }
@@ -66,6 +72,7 @@ impl Member {
             name: "m1".to_owned(),
             data_dir: dir.join("data"),
             log_path: dir.join("log"),
+            host: Ipv4Addr::LOCALHOST,
             client_port: free_port(),
             peer_port: free_port(),
             peer_scheme: "http",
@@ -74,6 +81,7 @@ impl Member {
             flags: Vec::new(),
             env: Vec::new(),
             patience: TIMEOUT,
+            launcher: Box::new(|mut command| command.spawn()),
             child: None,
             dir: None,
         }
@@ -110,14 +118,13 @@ impl Member {
         self.flags.splice(..0, files.into_iter().chain([urls]));
     }
 
-    /// Leaves its temporary directory in place when it is dropped.
-    pub fn keep_dir(&mut self) {
-        self.dir.iter_mut().for_each(|dir| dir.disable_cleanup(true));
-    }
-
     /// The client URL.
     pub fn endpoint(&self) -> String {
-        format!("http://127.0.0.1:{}", self.client_port)
+        format!("http://{}", self.address(self.client_port))
+    }
+
+    pub(crate) fn address(&self, port: u16) -> SocketAddr {
+        (self.host, port).into()
     }
 
     /// A channel to it, which reconnects automatically.
@@ -128,7 +135,7 @@ impl Member {
 
     /// The peer URL.
     pub fn peer_url(&self) -> String {
-        format!("{}://127.0.0.1:{}", self.peer_scheme, self.peer_port)
+        format!("{}://{}", self.peer_scheme, self.address(self.peer_port))
     }
 
     /// The process id, until the end of the process has been noticed.
@@ -138,13 +145,19 @@ impl Member {
 
     /// Starts the process with further flags for this run, and does not wait for it.
     pub fn launch(&mut self, flags: &[String]) {
-        let log = OpenOptions::new().create(true).append(true).open(&self.log_path);
+        self.try_launch(flags).unwrap_or_else(|e| panic!("start {}: {e}", self.binary.display()));
+    }
+
+    /// Like [`Member::launch`].
+    pub fn try_launch(&mut self, flags: &[String]) -> io::Result<()> {
+        let log = OpenOptions::new().create(true).append(true).open(&self.log_path)?;
         let name = &self.name;
         let client = self.endpoint();
         let peer = self.peer_url();
         let alone = || vec![format!("--initial-cluster={name}={peer}")];
-        let metrics = format!("--listen-metrics-urls=http://127.0.0.1:{}", self.metrics_port);
-        let child = command(&self.binary)
+        let metrics = format!("--listen-metrics-urls=http://{}", self.address(self.metrics_port));
+        let mut command = command(&self.binary);
+        command
             .arg(format!("--name={name}"))
             .arg(format!("--data-dir={}", self.data_dir.display()))
             .arg(format!("--listen-client-urls={client}"))
@@ -158,9 +171,9 @@ impl Member {
             .envs(self.env.clone())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(log.expect("open the log file"))
-            .spawn();
-        self.child = Some(child.unwrap_or_else(|e| panic!("start {}: {e}", self.binary.display())));
+            .stderr(log);
+        self.child = Some((self.launcher)(command)?);
+        Ok(())
     }
 
     /// Starts the process and waits until it serves requests.
@@ -179,7 +192,7 @@ impl Member {
     pub fn try_wait_for(&mut self, path: &str) -> Result<(), String> {
         let port = if self.metrics_port == 0 { self.client_port } else { self.metrics_port };
         let deadline = Instant::now() + self.patience;
-        while !http_ok(port, path) {
+        while http_get_at(self.address(port), path).is_none_or(|(status, _)| status != 200) {
             let child = self.child.as_mut().expect("it was started");
             if let Some(status) = child.try_wait().expect("wait for the member") {
                 return Err(format!("it ended with {status}:\n{}", self.log_tail()));
@@ -228,9 +241,14 @@ impl Member {
         self.spawn();
     }
 
+    /// The exit status, from the end of the process until [`Member::kill`] or [`Member::ended`]. Does not wait.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.child.as_mut()?.try_wait().expect("wait for the member")
+    }
+
     /// The exit status, if the process has ended since the last call. Does not wait.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        let status = self.child.as_mut()?.try_wait().expect("wait for the member")?;
+        let status = self.exit_status()?;
         self.child = None;
         Some(status)
     }

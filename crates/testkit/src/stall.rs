@@ -1,5 +1,5 @@
-//! Stalls single threads of a process, while its others run on. strace holds each at its next system call, and
-//! lets it go when it is killed.
+//! Stalls single threads of a process while its others run on, or delays its syncs. strace holds each thread at a
+//! system call, and lets it go when it is killed. Unlike the preloaded library, it works for etcd too.
 
 use std::io;
 use std::process::{Child, Command, Stdio};
@@ -37,8 +37,22 @@ impl Stall {
     /// # Errors
     /// strace is missing, or may not attach.
     pub fn of(threads: &[u32]) -> io::Result<Self> {
+        Self::trace(threads, &[&format!("--inject=all:delay_enter={STALL_MAX}")])
+    }
+
+    /// Returns once each sync of the process takes so much longer.
+    ///
+    /// # Errors
+    /// strace is missing, or may not attach.
+    pub fn of_syncs(pid: u32, delay: Duration) -> io::Result<Self> {
+        let inject = format!("--inject=fsync,fdatasync:delay_enter={}ms", delay.as_millis());
+        Self::trace(&[pid], &["--follow-forks", "--trace=fsync,fdatasync", &inject])
+    }
+
+    fn trace(threads: &[u32], options: &[&str]) -> io::Result<Self> {
         let strace = Command::new("strace")
-            .args(["-qq", "--output=/dev/null", &format!("--inject=all:delay_enter={STALL_MAX}")])
+            .args(["-qq", "--output=/dev/null"])
+            .args(options)
             .args(threads.iter().map(|id| format!("--attach={id}")))
             .stdin(Stdio::null())
             .spawn();

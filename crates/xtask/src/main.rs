@@ -17,11 +17,10 @@
 //! - `interop`: client libraries.
 //! - `kube`: a real kube-apiserver.
 //! - `versions`: mixed clusters and migrations with each release of etcd.
-//! - `operator`: the randomized operations, and upgrades.
 //! - `bench`: timings of single parts.
 //! - `compare`: timings beside etcd.
 //! - `dist`: the packages.
-//! - `faults`: the soak under faults.
+//! - `faults`: the long runs of `jepsen`.
 //! - `tiers`: the three tiers of tests.
 //! - `release`: all files of a release, and their checks.
 
@@ -39,7 +38,6 @@ mod kube;
 mod layers;
 mod member;
 mod mutants;
-mod operator;
 mod peers;
 mod release;
 mod restore;
@@ -107,7 +105,7 @@ enum Command {
     Migrations(Releases),
     /// Two tasks of an operator at a time, under faults
     Operator {
-        /// --seed N, --minutes N, --members 3|5
+        /// Those of `jepsen operator`, such as --seed 1 --minutes 45 --members 5
         #[arg(allow_hyphen_values = true)]
         flags: Vec<String>,
     },
@@ -175,8 +173,8 @@ fn run(command: Command) -> Result<(), String> {
         Command::Kube { server, run } => kube::test(&server.path()?, &run),
         Command::Releases(it) => versions::mixed(&it.server.path()?, &it.versions),
         Command::Migrations(it) => versions::migrations(&it.server.path()?, &it.versions),
-        Command::Operator { flags } => operator::randomized(&flags),
-        Command::Upgrade { old } => operator::upgrade(old),
+        Command::Operator { flags } => faults::operator(&flags),
+        Command::Upgrade { old } => faults::upgrade(old),
         Command::Compare(args) => compare::run(args),
         Command::Bench { names } => bench::run(&names),
         Command::Mutants(Check { check: true }) => mutants::check(),

@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use kelson_fabric::Fabric;
 use kelson_testkit::cluster::Cluster;
 use procfs::process::Process;
 
@@ -18,8 +19,21 @@ pub(crate) fn start(binary: &Path, members: usize) -> Cluster {
 /// The same, with this scheme between the members.
 pub(crate) fn start_over(scheme: &'static str, binary: &Path, members: usize) -> Cluster {
     let flags = FLAGS.into_iter().chain((scheme == "https").then_some("--peer-auto-tls"));
-    let mut cluster =
-        Cluster::start(binary, members, scheme, &Vec::from_iter(flags.map(str::to_owned)));
+    calm(Cluster::start(binary, members, scheme, &Vec::from_iter(flags.map(str::to_owned))))
+}
+
+/// The same in the slots of a fabric, from the thread that has entered it.
+pub(crate) fn start_in(fabric: &Fabric, binary: &Path, members: usize) -> Cluster {
+    let mut cluster = Cluster::reserved(binary, members);
+    for (slot, member) in (1..).zip(&mut cluster.members) {
+        member.host = kelson_fabric::address(slot);
+        member.launcher = Box::new(fabric.launcher(slot));
+    }
+    cluster.bootstrap(&FLAGS);
+    calm(cluster)
+}
+
+fn calm(mut cluster: Cluster) -> Cluster {
     // A start reads all data, which takes minutes with many millions of keys.
     cluster.members.iter_mut().for_each(|member| member.patience = Duration::from_secs(900));
     // Elections and first checkpoints must not affect the measurement.

@@ -10,9 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Name of the file in the run directory. It is kept if the run found a violation.
-pub(crate) const CAPTURE: &str = "packets.pcap";
-
 /// Bytes kept of each packet: the headers and the beginning of the payload.
 const KEPT: usize = 160;
 /// Maximum number of packets that wait to be written. They take about 3 MiB.
@@ -31,13 +28,14 @@ struct Packet {
 
 /// Queues packets for the writer thread.
 #[derive(Clone)]
-pub(crate) struct Capture {
+pub struct Capture {
     queue: SyncSender<Packet>,
     missed: Arc<AtomicU64>,
 }
 
 impl Capture {
-    pub(crate) fn create(path: &Path) -> io::Result<Self> {
+    /// Creates the file, and starts its writer.
+    pub fn create(path: &Path) -> io::Result<Self> {
         let mut file = BufWriter::new(File::create(path)?);
         file.write_all(&header())?;
         let (queue, packets) = sync_channel(QUEUE);

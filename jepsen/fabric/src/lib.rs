@@ -5,25 +5,35 @@
 //!
 //! A slot is one network namespace: slot 0 holds the harness with its clients, the others hold
 //! one member each.
+//!
+//! Each module uses only those above it in this list:
+//!
+//! - `sys`: system calls for namespaces and processes.
+//! - `capture`: records the packets.
+//! - `names`: a name server that can be slow or down.
+
+mod capture;
+mod names;
+mod sys;
 
 use std::collections::BinaryHeap;
 use std::io::{self, Read, Write};
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::process::{Child, Command};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use kelson_random::Rng;
-use kelson_testkit::names::{NameServer, Service};
 use parking_lot::{Condvar, Mutex};
 
-use crate::capture::Capture;
-use crate::sys;
+pub use crate::capture::Capture;
+pub use crate::names::{NameServer, Service};
 
 /// The slot of the harness and its clients. Members are numbered from 1.
-pub(crate) const CONTROLLER: usize = 0;
+pub const CONTROLLER: usize = 0;
 
 /// Bytes that one direction may hold back because of a delay or rate limit. Further packets are
 /// dropped.
@@ -34,21 +44,21 @@ const PACKET: usize = 65_536;
 
 /// What happens to the packets of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Rule {
+pub struct Rule {
     /// Drop all packets.
-    pub(crate) cut: bool,
+    pub cut: bool,
     /// Answer each attempt to connect with a reset. Open connections live on.
-    pub(crate) refuses: bool,
+    pub refuses: bool,
     /// Share of packets to drop, 0 to 1.
-    pub(crate) loss: f64,
+    pub loss: f64,
     /// Share of packets to deliver twice, 0 to 1.
-    pub(crate) duplicate: f64,
+    pub duplicate: f64,
     /// Delay of every packet.
-    pub(crate) delay: Duration,
+    pub delay: Duration,
     /// Maximum additional delay. It is drawn for each packet, so packets can overtake each other.
-    pub(crate) jitter: Duration,
+    pub jitter: Duration,
     /// Bandwidth in bytes per second; none means unlimited.
-    pub(crate) rate: Option<u64>,
+    pub rate: Option<u64>,
 }
 
 /// One direction between two slots.
@@ -101,10 +111,25 @@ struct Shared {
 /// The network of one run. Its threads and namespaces live until the process ends, even if the
 /// `Fabric` is dropped.
 #[derive(Clone)]
-pub(crate) struct Fabric {
+pub struct Fabric {
     shared: Arc<Shared>,
     namespaces: Vec<Arc<OwnedFd>>,
 }
+
+/// A command, and where its process goes.
+type Launch = (Command, mpsc::Sender<io::Result<Child>>);
+
+/// One thread that never ends starts all processes, because the kernel kills each when the thread that
+/// started it ends. The queue stays short, because each caller waits for its answer.
+static LAUNCHER: LazyLock<mpsc::Sender<Launch>> = LazyLock::new(|| {
+    let (requests, inbox) = mpsc::channel::<Launch>();
+    std::thread::spawn(move || {
+        for (mut command, reply) in inbox {
+            reply.send(command.spawn()).ok();
+        }
+    });
+    requests
+});
 
 /// The first three bytes of all addresses. Set when the first network is created.
 static NETWORK: OnceLock<[u8; 3]> = OnceLock::new();
@@ -112,19 +137,19 @@ static NETWORK: OnceLock<[u8; 3]> = OnceLock::new();
 /// The IP address of a slot. Namespaces use a network that is reserved for documentation, so no
 /// real machine is affected, and concurrent runs can share it. On the loopback device the process
 /// id selects the network, so that concurrent runs differ.
-pub(crate) fn address(slot: usize) -> Ipv4Addr {
+pub fn address(slot: usize) -> Ipv4Addr {
     let [a, b, c] = *NETWORK.get_or_init(|| [198, 51, 100]);
     Ipv4Addr::new(a, b, c, slot as u8 + 1)
 }
 
 /// The name of a slot, if the run has a name server.
-pub(crate) fn host_name(slot: usize) -> String {
+pub fn host_name(slot: usize) -> String {
     format!("m{slot}.members.test")
 }
 
 impl Fabric {
     /// Creates the harness's slot and `members` more, and starts to forward packets.
-    pub(crate) fn new(members: usize, seed: u64) -> io::Result<Self> {
+    pub fn new(members: usize, seed: u64) -> io::Result<Self> {
         let slots = members + 1;
         let mut namespaces = Vec::new();
         let mut tuns = Vec::new();
@@ -163,7 +188,7 @@ impl Fabric {
     }
 
     /// Uses the loopback device, on which no rule can be set.
-    pub(crate) fn loopback() -> Self {
+    pub fn loopback() -> Self {
         let [.., high, low] = std::process::id().to_be_bytes();
         // Avoids 127.0.0.x, where other processes listen.
         NETWORK.set([127, high | 0x40, low]).ok();
@@ -180,52 +205,77 @@ impl Fabric {
     }
 
     /// Moves the calling thread, and all threads and processes that it starts, into a slot.
-    pub(crate) fn enter(&self, slot: usize) -> io::Result<()> {
+    pub fn enter(&self, slot: usize) -> io::Result<()> {
         sys::enter(&self.namespaces[slot])
     }
 
-    /// The namespace in which to start the process of a member; none on the loopback device.
-    pub(crate) fn namespace(&self, slot: usize) -> Option<Arc<OwnedFd>> {
-        self.namespaces.get(slot).cloned()
+    /// Starts processes in a slot. They end with this process, even if it is killed, and have the mounts of
+    /// the thread that started the first.
+    pub fn launcher(&self, slot: usize) -> impl Fn(Command) -> io::Result<Child> + use<> {
+        let namespace = self.namespaces.get(slot).cloned();
+        move |mut command| {
+            sys::confine(&mut command, namespace.clone());
+            let (reply, child) = mpsc::channel();
+            LAUNCHER.send((command, reply)).map_err(io::Error::other)?;
+            child.recv().map_err(io::Error::other)?
+        }
     }
 
     /// Starts a name server in the harness's slot, which the processes that this thread starts will ask. The thread
     /// must have mounts of its own.
-    pub(crate) fn serve_names(&self, resolv_conf: &Path) -> io::Result<()> {
+    pub fn serve_names(&self, resolv_conf: &Path) -> io::Result<()> {
         let address_of = |name: &str| (1..254).find(|slot| host_name(*slot) == name).map(address);
         let server = NameServer::start(address(CONTROLLER), resolv_conf, address_of)?;
         self.shared.names.set(server).ok();
         Ok(rustix::mount::mount_bind(resolv_conf, "/etc/resolv.conf")?)
     }
 
-    pub(crate) fn names(&self) -> Option<&NameServer> {
+    /// The name server, if one was started.
+    pub fn names(&self) -> Option<&NameServer> {
         self.shared.names.get()
     }
 
     /// Also writes all packets from now on to a capture file.
-    pub(crate) fn capture(&self, capture: Capture) {
+    pub fn capture(&self, capture: Capture) {
         self.shared.capture.set(capture).ok();
     }
 
     /// Packets that are missing from the capture file.
-    pub(crate) fn missed(&self) -> u64 {
+    pub fn missed(&self) -> u64 {
         self.shared.capture.get().map_or(0, Capture::missed)
     }
 
     /// Sets the rule for packets from one slot to another.
-    pub(crate) fn set(&self, from: usize, to: usize, rule: Rule) {
+    pub fn set(&self, from: usize, to: usize, rule: Rule) {
         self.shared.links[from * self.shared.slots + to].rule.lock().0 = rule;
     }
 
     /// Drops all packets between two slots, in both directions.
-    pub(crate) fn cut(&self, one: usize, other: usize) {
+    pub fn cut(&self, one: usize, other: usize) {
         let rule = Rule { cut: true, ..Rule::default() };
         self.set(one, other, rule);
         self.set(other, one, rule);
     }
 
+    /// Sets the rule for both directions between each member of `some` and each other one of `all`.
+    pub fn set_around(&self, some: &[usize], all: &[usize], rule: Rule) {
+        for one in some {
+            for other in all.iter().filter(|other| *other != one) {
+                self.set(*one, *other, rule);
+                self.set(*other, *one, rule);
+            }
+        }
+    }
+
+    /// Cuts every link between `side` and the others of `all`.
+    pub fn split(&self, side: &[usize], all: &[usize]) {
+        for other in all.iter().filter(|other| !side.contains(other)) {
+            side.iter().for_each(|one| self.cut(*one, *other));
+        }
+    }
+
     /// Removes every rule.
-    pub(crate) fn heal(&self) {
+    pub fn heal(&self) {
         for link in &self.shared.links {
             link.rule.lock().0 = Rule::default();
         }
@@ -233,7 +283,7 @@ impl Fabric {
     }
 
     /// Packets delivered and dropped since the start, in all directions. A hindered lookup counts as dropped.
-    pub(crate) fn counts(&self) -> (u64, u64) {
+    pub fn counts(&self) -> (u64, u64) {
         let sum = |pick: fn(&Link) -> &AtomicU64| -> u64 {
             self.shared.links.iter().map(|link| pick(link).load(Ordering::Relaxed)).sum()
         };

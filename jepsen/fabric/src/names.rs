@@ -40,7 +40,7 @@ impl NameServer {
     ///
     /// # Errors
     /// The port is taken, or the file cannot be written.
-    pub fn start(
+    pub(crate) fn start(
         address: Ipv4Addr,
         resolv_conf: &Path,
         address_of: fn(&str) -> Option<Ipv4Addr>,
@@ -64,8 +64,7 @@ impl NameServer {
     }
 
     /// How many questions it has failed or delayed.
-    #[must_use]
-    pub fn hindered(&self) -> u64 {
+    pub(crate) fn hindered(&self) -> u64 {
         self.0.hindered.load(Relaxed)
     }
 }

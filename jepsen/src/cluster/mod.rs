@@ -1,27 +1,26 @@
 //! The member processes of a cluster: starting, killing and pausing them, their logs and their
 //! data. This module never sends requests to a member.
 //!
-//! It does not use the test kit: its members run in network namespaces, on disks of their own.
+//! Each is a member of the test kit, in a slot of the network and perhaps on a disk of its own.
 
 mod disks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::mpsc;
+use std::process::ExitStatus;
 use std::time::Instant;
 
+use kelson_fabric::Fabric;
 use kelson_image::{Image, Kind};
+use kelson_testkit::member::Member as Process;
 use kelson_testkit::page::Page;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::dial::{client_url, listen_peer_url, peer_url};
-use crate::fabric::Fabric;
 use crate::feature::built;
-use crate::sys;
 pub(crate) use disks::files;
 use disks::put_away;
 
@@ -92,15 +91,13 @@ pub(crate) struct Cluster {
     pub(crate) olds: BTreeSet<usize>,
     /// Each start: of which member, whether it ran etcd, and when.
     pub(crate) starts: Vec<(usize, bool, Instant)>,
-    launcher: Launcher,
 }
 
 struct Member {
-    flags: Vec<String>,
-    log: PathBuf,
+    /// The process comes first, so that it is killed before its disk is unmounted.
+    process: Process,
     image: Option<Image>,
     page: Option<Page>,
-    child: Option<Child>,
     paused: bool,
     /// The member may exit by itself: its exit is not reported.
     excused: bool,
@@ -113,11 +110,11 @@ struct Member {
 
 impl Member {
     /// The exit status of the process, if it exited and that is to be reported.
-    fn death(&mut self) -> io::Result<Option<ExitStatus>> {
-        let Some(child) = self.child.as_mut().filter(|_| !self.excused) else { return Ok(None) };
-        let status = child.try_wait()?;
-        let has_stopped = |status| is_graceful(status) || late_read(&last_log(&self.log)).is_some();
-        Ok(status.filter(|status| !(self.terminated && has_stopped(*status))))
+    fn death(&mut self) -> Option<ExitStatus> {
+        let status = self.process.exit_status().filter(|_| !self.excused)?;
+        let has_stopped =
+            || is_graceful(status) || late_read(&last_log(&self.process.log_path)).is_some();
+        (!(self.terminated && has_stopped())).then_some(status)
     }
 }
 
@@ -143,33 +140,6 @@ fn is_graceful(status: ExitStatus) -> bool {
     status.success() || status.signal() == Some(Signal::TERM.as_raw())
 }
 
-/// Starts all processes from one thread that lives as long as the harness, because a member is
-/// killed when the thread that started it ends.
-#[derive(Clone)]
-struct Launcher {
-    requests: mpsc::Sender<(Command, mpsc::Sender<io::Result<Child>>)>,
-}
-
-impl Launcher {
-    fn new() -> io::Result<Self> {
-        // The queue stays short without a bound, because each caller waits for its answer.
-        let (requests, inbox) = mpsc::channel::<(Command, mpsc::Sender<io::Result<Child>>)>();
-        std::thread::Builder::new().name("launcher".into()).spawn(move || {
-            for (mut command, reply) in inbox {
-                reply.send(command.spawn()).ok();
-            }
-        })?;
-        Ok(Self { requests })
-    }
-
-    fn spawn(&self, command: Command) -> io::Result<Child> {
-        let (reply, answer) = mpsc::channel();
-        let gone = |_| io::Error::other("the launcher thread is gone");
-        self.requests.send((command, reply)).map_err(|_| gone(()))?;
-        answer.recv().map_err(|_| gone(()))?
-    }
-}
-
 /// Members in the format of `--initial-cluster`.
 fn initial(peers: &[usize]) -> String {
     let each = peers.iter().map(|peer| format!("{}={}", name(*peer), peer_url(*peer)));
@@ -193,7 +163,6 @@ impl Cluster {
             etcds: Default::default(),
             olds: Default::default(),
             starts: Default::default(),
-            launcher: Launcher::new()?,
         })
     }
 
@@ -216,43 +185,49 @@ impl Cluster {
         peers: &[usize],
         existing: bool,
     ) -> io::Result<()> {
-        std::fs::create_dir_all(self.folder(member))?;
-        let (image, page) = self.belongings(member)?;
-        let client = client_url(member);
-        let mut flags = Vec::new();
-        let mut flag = |key: &str, value: String| flags.push(format!("--{key}={value}"));
-        flag("name", name(member));
-        flag("data-dir", self.data(member).display().to_string());
-        flag("listen-client-urls", client.clone());
-        flag("advertise-client-urls", client);
-        flag("listen-peer-urls", listen_peer_url(member));
-        flag("initial-advertise-peer-urls", peer_url(member));
-        flag("initial-cluster", initial(peers));
-        flag("initial-cluster-token", "jepsen".into());
-        flag("initial-cluster-state", if existing { "existing" } else { "new" }.into());
-        flags.extend(self.setup.extra.iter().cloned());
-        let before = self.members.remove(&member);
-        let (excused, fallen) =
-            before.map_or_else(Default::default, |before| (before.excused, before.fallen));
-        let child = None;
-        let paused = false;
-        let terminated = false;
-        let log = self.folder(member).join("log");
-        let state = Member { flags, log, image, page, child, paused, excused, terminated, fallen };
-        self.members.insert(member, state);
+        if !self.members.contains_key(&member) {
+            let state = self.new_member(member)?;
+            self.members.insert(member, state);
+        }
+        let flags = [
+            format!("--listen-client-urls={}", client_url(member)),
+            format!("--advertise-client-urls={}", client_url(member)),
+            format!("--listen-peer-urls={}", listen_peer_url(member)),
+            format!("--initial-advertise-peer-urls={}", peer_url(member)),
+            format!("--initial-cluster={}", initial(peers)),
+            "--initial-cluster-token=jepsen".to_owned(),
+            format!("--initial-cluster-state={}", if existing { "existing" } else { "new" }),
+        ];
+        self.member(member)?.process.flags = [&flags[..], &self.setup.extra].concat();
         Ok(())
     }
 
-    /// Returns the disk image and fault page that the member already has, or creates them.
-    fn belongings(&mut self, member: usize) -> io::Result<(Option<Image>, Option<Page>)> {
-        if let Some(before) = self.members.get_mut(&member) {
-            return Ok((before.image.take(), before.page.take()));
-        }
+    fn new_member(&self, member: usize) -> io::Result<Member> {
         let folder = self.folder(member);
+        std::fs::create_dir_all(&folder)?;
+        let mut process = Process::in_dir(&self.setup.bin, &folder);
+        process.name = name(member);
+        process.data_dir = self.data(member);
+        process.launcher = Box::new(self.fabric.launcher(member));
         let make = |kind| Image::create(&folder.join("disk"), kind, self.setup.disk_mib);
-        let image = self.setup.disk.map(make).transpose()?;
-        let page = self.setup.shim.as_ref().map(|_| Page::create(&folder.join("page")));
-        Ok((image, page.transpose()?))
+        Ok(Member {
+            process,
+            image: self.setup.disk.map(make).transpose()?,
+            page: self
+                .setup
+                .shim
+                .as_ref()
+                .map(|_| Page::create(&folder.join("page")))
+                .transpose()?,
+            paused: false,
+            excused: false,
+            terminated: false,
+            fallen: Vec::new(),
+        })
+    }
+
+    fn member(&mut self, member: usize) -> io::Result<&mut Member> {
+        self.members.get_mut(&member).ok_or_else(|| unknown(member))
     }
 
     /// The data directory of a member.
@@ -264,6 +239,11 @@ impl Cluster {
 
     /// Starts the process of a member again with the same flags.
     pub(crate) fn restart(&mut self, member: usize) -> io::Result<()> {
+        self.restart_with(member, &[])
+    }
+
+    /// The same, with flags that replace the usual ones for this start.
+    pub(crate) fn restart_with(&mut self, member: usize, flags: &[String]) -> io::Result<()> {
         let folder = self.folder(member);
         let mut log = File::options().create(true).append(true).open(folder.join("log"))?;
         writeln!(log, "{STARTED}")?;
@@ -272,23 +252,19 @@ impl Cluster {
             writeln!(log, "{EXCUSED}")?;
         }
         let is_etcd = self.etcds.contains(&member);
-        let mut command = Command::new(match is_etcd {
+        state.process.binary.clone_from(match is_etcd {
             true => &self.setup.etcd_bin,
             false if self.olds.contains(&member) => &self.setup.old_bin,
             false => &self.setup.bin,
         });
-        for (name, value) in self.setup.environment.iter().filter(|_| !is_etcd) {
-            command.env(name, value.replace("{member}", &folder.to_string_lossy()));
-        }
-        command.args(&state.flags).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        let own = |value: &str| value.replace("{member}", &folder.to_string_lossy()).into();
+        let variables = self.setup.environment.iter().filter(|_| !is_etcd);
+        state.process.env = variables.map(|(name, value)| (*name, own(value))).collect();
         if let (Some(shim), Some(page)) = (&self.setup.shim, &state.page) {
-            command.env("LD_PRELOAD", shim).env("KELSON_FAULT_PAGE", page.path());
+            let preload = [("LD_PRELOAD", shim.clone()), ("KELSON_FAULT_PAGE", page.path().into())];
+            state.process.env.extend(preload);
         }
-        match self.fabric.namespace(member) {
-            Some(namespace) => sys::confine(&mut command, namespace),
-            None => sys::tie(&mut command),
-        }
-        state.child = Some(self.launcher.spawn(command)?);
+        state.process.try_launch(flags)?;
         state.paused = false;
         state.terminated = false;
         self.starts.push((member, is_etcd, Instant::now()));
@@ -297,14 +273,11 @@ impl Cluster {
 
     /// Sends SIGKILL and waits until the process has ended.
     pub(crate) fn kill(&mut self, member: usize) -> io::Result<()> {
-        let state = self.members.get_mut(&member).ok_or_else(|| unknown(member))?;
-        let death = state.death()?;
+        let state = self.member(member)?;
+        let death = state.death();
         state.fallen.extend(death);
         state.excused = false;
-        if let Some(mut child) = state.child.take() {
-            child.kill()?;
-            child.wait()?;
-        }
+        state.process.kill();
         Ok(())
     }
 
@@ -312,9 +285,7 @@ impl Cluster {
     pub(crate) fn terminate(&mut self, member: usize) -> io::Result<()> {
         let pid = self.pid(member).ok_or_else(|| unknown(member))?;
         kill_process(pid, Signal::TERM)?;
-        if let Some(state) = self.members.get_mut(&member) {
-            state.terminated = true;
-        }
+        self.member(member)?.terminated = true;
         Ok(())
     }
 
@@ -349,9 +320,9 @@ impl Cluster {
     pub(crate) fn excuse(&mut self, member: usize) {
         let log = self.folder(member).join("log");
         let Some(state) = self.members.get_mut(&member) else { return };
-        let death = state.death().ok().flatten();
+        let death = state.death();
         state.fallen.extend(death);
-        if !std::mem::replace(&mut state.excused, true) && state.child.is_some() {
+        if !std::mem::replace(&mut state.excused, true) && state.process.pid().is_some() {
             // If the line cannot be written, later alarms are reported too.
             let log = File::options().append(true).open(log);
             log.and_then(|mut log| writeln!(log, "{EXCUSED}")).ok();
@@ -366,29 +337,27 @@ impl Cluster {
         self.signal(member, Signal::CONT)
     }
 
-    fn signal(&mut self, member: usize, signal: Signal) -> io::Result<()> {
+    pub(crate) fn signal(&mut self, member: usize, signal: Signal) -> io::Result<()> {
         let pid = self.pid(member).ok_or_else(|| unknown(member))?;
         kill_process(pid, signal)?;
-        if let Some(state) = self.members.get_mut(&member) {
-            state.paused = signal == Signal::STOP;
-        }
+        self.member(member)?.paused = signal == Signal::STOP;
         Ok(())
     }
 
     /// The process id of a running member.
     pub(crate) fn pid(&self, member: usize) -> Option<Pid> {
-        self.members.get(&member)?.child.as_ref().map(Pid::from_child)
+        Pid::from_raw(self.members.get(&member)?.process.pid()?.cast_signed())
     }
 
     /// Members whose process was started and is neither killed nor paused.
     pub(crate) fn running(&self) -> Vec<usize> {
-        let runs = |state: &Member| state.child.is_some() && !state.paused;
+        let runs = |state: &Member| state.process.pid().is_some() && !state.paused;
         self.members.iter().filter(|(_, state)| runs(state)).map(|(member, _)| *member).collect()
     }
 
     /// The exit status of a member that exited by itself.
     pub(crate) fn ended(&mut self, member: usize) -> Option<ExitStatus> {
-        self.members.get_mut(&member)?.child.as_mut()?.try_wait().ok()?
+        self.members.get_mut(&member)?.process.exit_status()
     }
 
     /// Members that exited although they were not excused, with their exit status. A graceful exit
@@ -396,7 +365,7 @@ impl Cluster {
     pub(crate) fn deaths(&mut self) -> Vec<(usize, ExitStatus)> {
         let mut deaths = Vec::new();
         for (member, state) in &mut self.members {
-            let last = state.death().ok().flatten();
+            let last = state.death();
             deaths.extend(state.fallen.iter().copied().chain(last).map(|status| (*member, status)));
         }
         deaths
@@ -422,16 +391,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Memory use of a running member.
-    pub(crate) fn memory(&self, member: usize) -> Option<Memory> {
+    /// The memory of a running member that is not backed by a file. Unit: bytes.
+    pub(crate) fn memory(&self, member: usize) -> Option<u64> {
         let pid = self.pid(member)?.as_raw_nonzero();
-        let mut text = String::new();
-        File::open(format!("/proc/{pid}/status")).ok()?.read_to_string(&mut text).ok()?;
-        let field = |name: &str| -> Option<u64> {
-            let line = text.lines().find(|line| line.starts_with(name))?;
-            line.split_whitespace().nth(1)?.parse::<u64>().ok().map(|kib| kib << 10)
-        };
-        Some(Memory { resident: field("VmRSS:")?, anonymous: field("RssAnon:")? })
+        let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let line = text.lines().find(|line| line.starts_with("RssAnon:"))?;
+        line.split_whitespace().nth(1)?.parse::<u64>().ok().map(|kib| kib << 10)
     }
 
     pub(crate) fn folder(&self, member: usize) -> PathBuf {
@@ -455,7 +420,7 @@ impl Cluster {
 
     /// Log lines for which `fits` is true, cut to 300 characters. Lines of excused members count
     /// only with `excused`.
-    fn lines(&self, excused: bool, fits: impl Fn(&str) -> bool) -> Vec<String> {
+    pub(crate) fn lines(&self, excused: bool, fits: impl Fn(&str) -> bool) -> Vec<String> {
         let mut found = Vec::new();
         for member in self.members.keys() {
             let Ok(log) = std::fs::read(self.folder(*member).join("log")) else { continue };
@@ -473,21 +438,14 @@ impl Cluster {
     }
 }
 
-/// Memory of a process. Unit: bytes.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Memory {
-    /// All resident memory.
-    pub(crate) resident: u64,
-    /// The part that is not backed by a file.
-    pub(crate) anonymous: u64,
-}
-
 fn unknown(member: usize) -> io::Error {
     io::Error::other(format!("member {member} is not running"))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use kelson_testkit::eventually;
 
     use super::*;
@@ -499,7 +457,11 @@ mod tests {
         // that moment could inherit the open file, and Linux executes no file that is open for
         // writing.
         let mut writer = Command::new("sh");
-        writer.args(["-c", "printf '#!/bin/sh\\n%s\\n' \"$2\" > \"$1\" && chmod +x \"$1\"", "sh"]);
+        writer.args([
+            "-c",
+            "printf '#!/bin/sh\\nexec >&2\\n%s\\n' \"$2\" > \"$1\" && chmod +x \"$1\"",
+            "sh",
+        ]);
         assert!(writer.arg(&bin).arg(script).status().expect("a shell").success());
         let setup = Setup {
             target: Target::Kelson,

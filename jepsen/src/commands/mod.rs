@@ -1,16 +1,13 @@
 //! The commands of `jepsen`.
 
-pub(crate) mod both;
-pub(crate) mod distance;
 pub(crate) mod doctor;
 mod episodes;
-pub(crate) mod failover;
 pub(crate) mod known_bad;
 pub(crate) mod matrix;
 pub(crate) mod migrate;
+pub(crate) mod mixes;
 pub(crate) mod mutants;
 pub(crate) mod presets;
-pub(crate) mod replace;
 pub(crate) mod replay;
 pub(crate) mod report;
 pub(crate) mod run;

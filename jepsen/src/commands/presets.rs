@@ -103,7 +103,8 @@ async fn smoke_step(run: &Run, fault: Fault, hold: Duration) -> io::Result<Optio
     if fault.cuts() && step.dropped == 0 {
         run.finding(format!("{name}: the network dropped nothing, so nothing was tested"));
     }
-    if writes == 0 && fault.leaves_majority() {
+    // Writes that were under way when the fault began prove nothing.
+    if run.writes(start.midpoint(healed), healed) == 0 && fault.leaves_majority() {
         run.finding(format!("{name}: not one write was acknowledged while a majority was whole"));
     }
     let terms = run.monitor.changes(start, healed);

@@ -5,11 +5,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kelson_fabric::Capture;
 use kelson_image::Kind;
 use kelson_testkit::page;
 
 use super::matrix;
-use crate::capture::{CAPTURE, Capture};
 use crate::cluster::Target;
 use crate::doctor;
 use crate::fault::Class;
@@ -17,6 +17,7 @@ use crate::feature::Feature;
 use crate::features;
 use crate::nemesis::Fault;
 use crate::plan::Plan;
+use crate::run::CAPTURE;
 use crate::run::inside;
 use crate::schedule::{self, Schedule};
 use crate::workload::{Shape, Workload};

@@ -2,16 +2,17 @@
 
 use std::io;
 
+use kelson_fabric::Capture;
 use kelson_image::Kind;
 use kelson_testkit::page;
 
 use super::episodes::{Tally, episode};
-use crate::capture::{CAPTURE, Capture};
 use crate::cluster::Target;
 use crate::finish::drive;
 use crate::history::SPARSE;
 use crate::plan::{Plan, PlanArgs};
 use crate::report::Extra;
+use crate::run::CAPTURE;
 use crate::run::Run;
 use crate::scenario::Scenario;
 use crate::workload::Shape;

@@ -7,13 +7,13 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
+use kelson_fabric::{CONTROLLER, address};
 use kelson_random::Rng;
 
 use super::users;
 use crate::call::PREFIX;
 use crate::check::{Findings, Log};
 use crate::client::{Client, list};
-use crate::fabric::{CONTROLLER, address};
 use crate::feature::{Feature, built};
 use crate::nemesis::admin::TIMEOUT;
 use crate::plan::Plan;

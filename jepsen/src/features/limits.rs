@@ -63,7 +63,7 @@ async fn ask_members(run: &Run) -> Limits {
             let running = cluster.running();
             let is_tested = |it: &&usize| !cluster.etcds.contains(it) && !cluster.olds.contains(it);
             for member in running.iter().filter(is_tested) {
-                let bytes = cluster.memory(*member).unwrap_or_default().anonymous;
+                let bytes = cluster.memory(*member).unwrap_or_default();
                 if bytes > limits.most_memory.0 {
                     limits.most_memory = (bytes, *member, run.clock.seconds());
                 }

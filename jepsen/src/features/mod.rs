@@ -13,13 +13,13 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kelson_fabric::Fabric;
 use kelson_random::Rng;
 
 use crate::attack;
 use crate::client::Client;
 use crate::cluster::Target;
 use crate::dial;
-use crate::fabric::Fabric;
 use crate::feature::{Feature, conflict};
 use crate::history::Call;
 use crate::nemesis::admin::TIMEOUT;

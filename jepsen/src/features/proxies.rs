@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper::server::conn::http2::Builder;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use kelson_fabric::{Fabric, address};
 use kelson_random::Rng;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
@@ -20,7 +21,6 @@ use tokio::task::JoinHandle;
 use tonic::body::Body;
 
 use crate::dial::{PEER_PORT, PROXIED_PORT};
-use crate::fabric::{Fabric, address};
 use crate::plan::Plan;
 use crate::report::Extra;
 use crate::run::Run;

@@ -6,6 +6,7 @@ mod clock;
 mod corrupt;
 mod disk;
 pub(crate) mod member;
+pub(crate) mod mix;
 mod network;
 mod process;
 mod table;

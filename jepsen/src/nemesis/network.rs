@@ -3,11 +3,11 @@
 use std::io;
 use std::time::Duration;
 
-use kelson_testkit::names::Service;
+use kelson_fabric::Service;
+use kelson_fabric::{CONTROLLER, Fabric, Rule};
 
 use super::{Fault, FaultTargets, InstalledFault, Repeat};
 use crate::cluster::Target;
-use crate::fabric::{CONTROLLER, Fabric, Rule};
 use crate::feature::Feature;
 use crate::run::Run;
 
@@ -15,7 +15,7 @@ use crate::run::Run;
 const FLAP: Duration = Duration::from_millis(700);
 
 const CONNECT_TIME: Duration = Duration::from_secs(3);
-const SLOW_LOOKUP: Duration = Duration::from_secs(3);
+pub(super) const SLOW_LOOKUP: Duration = Duration::from_secs(3);
 const FAILOVER_TIME: Duration = Duration::from_secs(20);
 
 const DEAD: Rule = Rule {
@@ -49,9 +49,9 @@ pub(super) fn install(fault: Fault, run: &Run, targets: &FaultTargets) -> Instal
         }
         Fault::LeaderInMinority => {
             let with = ((members.len() - 1) / 2).saturating_sub(1);
-            split(fabric, members, &[&[leader], &others[..with]].concat());
+            fabric.split(&[&[leader], &others[..with]].concat(), members);
         }
-        Fault::FollowersInMinority => split(fabric, members, &others[..(members.len() - 1) / 2]),
+        Fault::FollowersInMinority => fabric.split(&others[..(members.len() - 1) / 2], members),
         Fault::AllApart => {
             pairs(members.len()).for_each(|(a, b)| fabric.cut(members[a], members[b]));
         }
@@ -65,13 +65,10 @@ pub(super) fn install(fault: Fault, run: &Run, targets: &FaultTargets) -> Instal
         Fault::AnswersLost => {
             members.iter().for_each(|member| fabric.set(*member, CONTROLLER, DEAD));
         }
-        Fault::IsolateFollower => split(fabric, members, &[follower]),
+        Fault::IsolateFollower => fabric.split(&[follower], members),
         Fault::ThinFollower => {
             let thin = Rule { rate: Some(20_000), ..Rule::default() };
-            for other in members.iter().filter(|member| **member != follower) {
-                fabric.set(*other, follower, thin);
-                fabric.set(follower, *other, thin);
-            }
+            fabric.set_around(&[follower], members, thin);
         }
         Fault::Flap => return flap(fabric.clone(), leader, others.clone()),
         other => unreachable!("{} is no fault of the network", other.name()),
@@ -91,10 +88,7 @@ pub(super) async fn bar_connections(
     match (fault, run.fabric.names()) {
         (Fault::DnsDown, Some(names)) => names.set(Service::Down),
         (Fault::DnsSlow, Some(names)) => names.set(Service::Slow(SLOW_LOOKUP)),
-        (Fault::RefusedConnections, _) => pairs(members.len()).for_each(|(a, b)| {
-            run.fabric.set(members[a], members[b], refusing);
-            run.fabric.set(members[b], members[a], refusing);
-        }),
+        (Fault::RefusedConnections, _) => run.fabric.set_around(members, members, refusing),
         _ => return Ok(InstalledFault::skipped("the run has no name server")),
     }
     run.cluster.lock().kill(*leader)?;
@@ -132,11 +126,7 @@ fn bridge(fabric: &Fabric, targets: &FaultTargets) {
 
 fn flap(fabric: Fabric, leader: usize, others: Vec<usize>) -> InstalledFault {
     let toggle = move |on: bool| {
-        let rule = if on { DEAD } else { Rule::default() };
-        for other in &others {
-            fabric.set(leader, *other, rule);
-            fabric.set(*other, leader, rule);
-        }
+        fabric.set_around(&[leader], &others, if on { DEAD } else { Rule::default() });
     };
     InstalledFault { repeat: Some(Repeat::start(FLAP, toggle)), ..InstalledFault::new(&[]) }
 }
@@ -147,20 +137,9 @@ fn delayed(delay: u64, jitter: u64, duplicate: f64) -> Rule {
     Rule { delay, jitter, duplicate, ..Rule::default() }
 }
 
-/// Cuts every link between `side` and the other members.
-fn split(fabric: &Fabric, members: &[usize], side: &[usize]) {
-    for member in members.iter().filter(|member| !side.contains(member)) {
-        side.iter().for_each(|away| fabric.cut(*member, *away));
-    }
-}
-
 /// Sets a rule on all links, including those to the clients.
 fn everywhere(fabric: &Fabric, members: &[usize], rule: Rule) {
-    let mut slots = vec![CONTROLLER];
-    slots.extend(members);
-    for from in &slots {
-        slots.iter().filter(|to| *to != from).for_each(|to| fabric.set(*from, *to, rule));
-    }
+    fabric.set_around(members, &[&[CONTROLLER], members].concat(), rule);
 }
 
 fn pairs(count: usize) -> impl Iterator<Item = (usize, usize)> {

@@ -194,7 +194,7 @@ const TABLE: [(Fault, &str, Class); 59] = [
 
 impl Fault {
     /// The faults of `jepsen smoke`, in order.
-    pub(crate) const SMOKE: [Self; 10] = [
+    pub(crate) const SMOKE: [Self; 11] = [
         Self::IsolateLeader,
         Self::DeafLeader,
         Self::MuteLeader,
@@ -205,6 +205,7 @@ impl Fault {
         Self::Loss,
         Self::Delay,
         Self::PauseLeader,
+        Self::KillLeader,
     ];
 
     /// The faults of `jepsen storm`. They can be installed and undone quickly.

@@ -2,14 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use crate::journal::say;
-use crate::site::{Row, Site, TIMEOUT};
+use super::journal::say;
+use super::site::{Row, Site, TIMEOUT};
+use crate::dial::client_url;
 
 /// Pause between two attempts.
-pub(crate) const PAUSE: Duration = Duration::from_millis(400);
+pub(super) const PAUSE: Duration = Duration::from_millis(400);
 
 /// Waits for something that must happen. `None` after a violation.
-pub(crate) fn must<T>(
+pub(super) fn must<T>(
     site: &Site,
     what: &str,
     mut holds: impl FnMut() -> Result<T, String>,
@@ -28,7 +29,7 @@ pub(crate) fn must<T>(
 }
 
 /// Most of the voters that have ever started acknowledge a write.
-pub(crate) fn a_majority_serves(site: &Site) -> Option<()> {
+pub(super) fn a_majority_serves(site: &Site) -> Option<()> {
     must(site, "a majority serves", || {
         let mut voters = site.list()?;
         voters.retain(|row| !row.is_learner && row.has_name);
@@ -42,13 +43,13 @@ pub(crate) fn a_majority_serves(site: &Site) -> Option<()> {
 }
 
 /// Each sound member serves, the history has each acknowledged write, and all have that history.
-pub(crate) fn nothing_is_lost(site: &Site) -> Option<()> {
+pub(super) fn nothing_is_lost(site: &Site) -> Option<()> {
     let members = must(site, "each member serves", || sound_members(site))?;
     // A removal without an answer may still take effect.
     let stays = |row: &&Row| !site.state(row.machine).is_leaving;
     let voter = members.iter().filter(stays).find(|row| !row.is_learner)?.machine;
     let (checked, writes) = site.with_ledger(|ledger| {
-        (site.runtime.block_on(ledger.check(&site.endpoint(voter))), ledger.acknowledged())
+        (site.runtime.block_on(ledger.check(&client_url(voter))), ledger.acknowledged())
     });
     if let Err(violation) = checked {
         site.violate(format!("the history of m{voter}: {violation}"));
@@ -89,7 +90,7 @@ fn sound_members(site: &Site) -> Result<Vec<Row>, String> {
     rows.retain(|row| site.state(row.machine).is_wanted && !site.state(row.machine).is_damaged);
     for Row { machine, url, has_name, .. } in &rows {
         site.healthy(*machine)?;
-        if !site.state(*machine).ports.iter().any(|port| site.url_at(*machine, *port) == *url) {
+        if !site.peer_urls(*machine).contains(url) {
             return Err(format!("m{machine} is listed at its former address {url}"));
         }
         if !has_name {

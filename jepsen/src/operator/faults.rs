@@ -1,24 +1,22 @@
 //! Kills, splits and hung disks. Each fault ends by itself.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use kelson_testkit::page::{Count, Order, Page};
+use kelson_testkit::page::{Count, Order};
 use rustix::process::Signal;
 
-use crate::checks::{a_majority_serves, nothing_is_lost};
-use crate::journal::{FAULTS, count, say};
-use crate::locks::lock;
-use crate::site::{Site, TIMEOUT};
+use super::checks::{a_majority_serves, nothing_is_lost};
+use super::journal::{FAULTS, count, say};
+use super::site::{MACHINES, Site, TIMEOUT};
 
-pub(crate) fn sleep(rng: &mut Rng, millis: std::ops::Range<u64>) {
+pub(super) fn sleep(rng: &mut Rng, millis: std::ops::Range<u64>) {
     std::thread::sleep(Duration::from_millis(rng.u64(millis)));
 }
 
 /// Plays the faults of a round. The kinds overlap.
-pub(crate) fn play(site: &Site, rng: &mut Rng) {
+pub(super) fn play(site: &Site, rng: &mut Rng) {
     let kinds: [fn(&Site, &mut Rng); 4] = [kill, crash_loop, split, hang];
     let certain = rng.usize(..kinds.len());
     std::thread::scope(|scope| {
@@ -52,9 +50,9 @@ fn wait_for_moment(site: &Site, rng: &mut Rng) {
 
 /// Kills all members, and lets only a bare majority of the voters return until it serves. Whatever the
 /// round has changed must have reached their disks.
-pub(crate) fn blackout(site: &Site, rng: &mut Rng) -> Option<()> {
+pub(super) fn blackout(site: &Site, rng: &mut Rng) -> Option<()> {
     let mut voters = site.voters();
-    let listed = lock(&site.roster).iter().filter(|row| !row.is_learner).count();
+    let listed = site.roster.lock().iter().filter(|row| !row.is_learner).count();
     if voters.len() != listed {
         return Some(());
     }
@@ -97,7 +95,7 @@ fn victims(site: &Site, rng: &mut Rng, most: usize) -> (Vec<usize>, &'static str
 }
 
 /// Kills those of the members on which the operator does not work. Returns whether any has run.
-pub(crate) fn kill_for(site: &Site, machines: &[usize], time: Duration) -> bool {
+pub(super) fn kill_for(site: &Site, machines: &[usize], time: Duration) -> bool {
     let hands: Vec<_> = machines.iter().filter_map(|at| Some((*at, site.try_hand(*at)?))).collect();
     let mut killed = Vec::new();
     for (machine, _) in &hands {
@@ -138,9 +136,12 @@ fn crash_loop(site: &Site, rng: &mut Rng) {
 fn split(site: &Site, rng: &mut Rng) {
     let (machines, name) = victims(site, rng, site.wanted().len() / 2);
     say(format!("  fault: split {machines:?} from the others"));
-    site.links.split(BTreeSet::from_iter(machines));
+    let (_, dropped) = site.fabric.counts();
+    // Members that start meanwhile are on the other side.
+    site.fabric.split(&machines, &Vec::from_iter(1..=MACHINES));
     sleep(rng, 1500..6000);
-    if site.links.join() {
+    site.fabric.heal();
+    if site.fabric.counts().1 > dropped {
         count(FAULTS, format!("split around {name}"), 1);
     }
     say("  fault ends: split");
@@ -150,13 +151,16 @@ fn split(site: &Site, rng: &mut Rng) {
 fn hang(site: &Site, rng: &mut Rng) {
     let (machines, name) = victims(site, rng, site.wanted().len());
     say(format!("  fault: the disks of {machines:?} hang"));
-    let open = |at: &usize| Page::open(&site.page(*at)).expect("open the page");
-    let pages: Vec<Page> = machines.iter().map(open).collect();
     let hold = |is_held: bool| {
-        pages.iter().for_each(|page| page.set(Order::HoldSyncs, is_held.into()).expect("an order"));
+        let cluster = site.cluster.lock();
+        let mut pages = machines.iter().filter_map(|at| cluster.page(*at));
+        pages.try_for_each(|page| page.set(Order::HoldSyncs, is_held.into())).expect("an order");
     };
-    let affected =
-        || pages.iter().map(|page| page.count(Count::SyncsInjected).expect("a word")).sum::<u64>();
+    let affected = || {
+        let cluster = site.cluster.lock();
+        let pages = machines.iter().filter_map(|at| cluster.page(*at));
+        pages.map(|page| page.count(Count::SyncsInjected).expect("a word")).sum::<u64>()
+    };
     let before = affected();
     hold(true);
     let pause = |at: &&usize| site.is_etcd(**at) && site.signal(**at, Signal::STOP);

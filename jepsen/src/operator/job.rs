@@ -1,20 +1,20 @@
 //! One thing that the operator does: it chooses members, gives commands, and repeats those that fail.
 
 use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
-use std::sync::{OnceLock, PoisonError};
 use std::time::Instant;
 
 use fastrand::Rng;
-use kelson_tests::binaries::kelson_binary;
-use kelson_tests::tools::{Said, run, try_etcdctl};
 
-use crate::checks::PAUSE;
-use crate::journal::{last_line, say};
-use crate::site::{Row, Site};
+use super::checks::PAUSE;
+use super::journal::{last_line, say};
+use super::site::{Row, Site};
+use crate::dial::client_url;
 
 /// Why a job has ended before its goal.
-pub(crate) enum Halt {
+pub(super) enum Halt {
     /// The last reason that the operator was given.
     Refused(String),
     /// A new cluster has taken the place of the one on which it worked.
@@ -30,14 +30,14 @@ impl std::fmt::Display for Halt {
     }
 }
 
-pub(crate) type Outcome<T = ()> = Result<T, Halt>;
+pub(super) type Outcome<T = ()> = Result<T, Halt>;
 
-pub(crate) struct Job<'a> {
-    pub(crate) site: &'a Site,
-    pub(crate) rng: Rng,
-    pub(crate) era: u32,
+pub(super) struct Job<'a> {
+    pub(super) site: &'a Site,
+    pub(super) rng: Rng,
+    pub(super) era: u32,
     /// It has put a new cluster in the place of the former one.
-    pub(crate) has_replaced: bool,
+    pub(super) has_replaced: bool,
     name: String,
     /// When the operator gives up. It is not known while the faults last.
     deadline: &'a OnceLock<Instant>,
@@ -51,7 +51,7 @@ impl Drop for Job<'_> {
 }
 
 impl<'a> Job<'a> {
-    pub(crate) fn new(
+    pub(super) fn new(
         site: &'a Site,
         name: &str,
         rng: Rng,
@@ -69,16 +69,16 @@ impl<'a> Job<'a> {
         }
     }
 
-    pub(crate) fn say(&self, text: impl AsRef<str>) {
+    pub(super) fn say(&self, text: impl AsRef<str>) {
         say(format!("  {}: {}", self.name, text.as_ref()));
     }
 
-    pub(crate) fn is_superseded(&self) -> bool {
+    pub(super) fn is_superseded(&self) -> bool {
         self.era != self.site.era.load(Ordering::SeqCst)
     }
 
     /// Repeats an attempt until it succeeds.
-    pub(crate) fn retry<T>(
+    pub(super) fn retry<T>(
         &mut self,
         mut attempt: impl FnMut(&mut Self) -> Result<T, String>,
     ) -> Outcome<T> {
@@ -95,13 +95,13 @@ impl<'a> Job<'a> {
     }
 
     /// Does something that changes the cluster, unless another one has taken its place.
-    pub(crate) fn step<T>(&self, work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-        let _floor = self.site.floor.read().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn step<T>(&self, work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+        let _floor = self.site.floor.read();
         if self.is_superseded() || self.site.is_broken() { Err("too late".into()) } else { work() }
     }
 
     /// A step on one machine. It leaves no member stopped that the cluster needs.
-    pub(crate) fn on<T>(
+    pub(super) fn on<T>(
         &self,
         machine: usize,
         work: impl FnOnce() -> Result<T, String>,
@@ -113,7 +113,7 @@ impl<'a> Job<'a> {
     }
 
     /// Chooses a member that the other job has not chosen.
-    pub(crate) fn claim(&mut self, fits: impl Fn(&Row) -> bool) -> Outcome<Row> {
+    pub(super) fn claim(&mut self, fits: impl Fn(&Row) -> bool) -> Outcome<Row> {
         let mut rows = self.retry(|job| match job.site.settled() {
             rows if rows.is_empty() => job.site.list().and(Err("no member has started".into())),
             rows => Ok(rows),
@@ -130,7 +130,7 @@ impl<'a> Job<'a> {
     }
 
     /// Any running voter that fits.
-    pub(crate) fn any_voter(&mut self, fits: impl Fn(usize) -> bool) -> Result<usize, String> {
+    pub(super) fn any_voter(&mut self, fits: impl Fn(usize) -> bool) -> Result<usize, String> {
         let site = self.site;
         let fitting = || site.voters().into_iter().filter(|at| site.runs(*at) && fits(*at));
         if fitting().next().is_none() {
@@ -139,44 +139,43 @@ impl<'a> Job<'a> {
         self.rng.choice(fitting().collect::<Vec<_>>()).ok_or_else(|| "no voter runs".to_owned())
     }
 
-    pub(crate) fn until_healthy(&mut self, machine: usize) -> Outcome {
+    pub(super) fn until_healthy(&mut self, machine: usize) -> Outcome {
         self.retry(|job| job.site.list().and_then(|_| job.site.healthy(machine)))
     }
 
     /// Gives a command of etcdctl to any voter.
-    pub(crate) fn ctl(&mut self, words: &[&str]) -> Result<String, String> {
+    pub(super) fn ctl(&mut self, words: &[&str]) -> Result<String, String> {
         let machine = self.any_voter(|_| true)?;
         self.step(|| self.ctl_at(machine, words))
     }
 
-    pub(crate) fn ctl_at(&self, machine: usize, words: &[&str]) -> Result<String, String> {
-        let limits = ["--dial-timeout=3s", "--command-timeout=8s"];
-        let said = try_etcdctl(&self.site.endpoint(machine), &[&limits, words].concat());
-        self.outcome(&format!("etcdctl at m{machine}"), words, said)
+    pub(super) fn ctl_at(&self, machine: usize, words: &[&str]) -> Result<String, String> {
+        let endpoint = format!("--endpoints={}", client_url(machine));
+        let flags = [&endpoint, "--dial-timeout=3s", "--command-timeout=8s"];
+        self.tool(&self.site.plan.etcd_bin.with_file_name("etcdctl"), &[words, &flags].concat())
     }
 
-    pub(crate) fn kelson(&self, words: &[&str]) -> Result<String, String> {
-        self.tool(&kelson_binary(), words)
-    }
-
-    pub(crate) fn tool(&self, binary: &Path, words: &[&str]) -> Result<String, String> {
-        let name = binary.file_name().unwrap_or_default().to_string_lossy();
-        self.outcome(&name, words, run(binary, words))
+    pub(super) fn kelson(&self, words: &[&str]) -> Result<String, String> {
+        self.tool(&self.site.plan.bin, words)
     }
 
     /// A command may fail, but only with a reason.
-    fn outcome(&self, binary: &str, words: &[&str], said: Said) -> Result<String, String> {
-        let command = format!("{binary} {}", words.join(" "));
-        let command = command.replace(&format!("{}/", self.site.dir.display()), "");
-        if said.code == Some(0) {
+    pub(super) fn tool(&self, binary: &Path, words: &[&str]) -> Result<String, String> {
+        let said = Command::new(binary).args(words).stdin(Stdio::null()).output();
+        let said = said.unwrap_or_else(|error| panic!("start {}: {error}", binary.display()));
+        let name = binary.file_name().unwrap_or_default().to_string_lossy();
+        let command = format!("{name} {}", words.join(" "));
+        let command = command.replace(&format!("{}/", self.site.plan.dir().display()), "");
+        if said.status.success() {
             self.site.commands.fetch_add(1, Ordering::Relaxed);
             self.say(command);
-            return Ok(said.out);
+            return Ok(String::from_utf8_lossy(&said.stdout).into_owned());
         }
-        let reason = last_line(&said.err);
+        let errors = String::from_utf8_lossy(&said.stderr);
+        let reason = last_line(&errors);
         self.say(format!("{command} fails: {reason}"));
-        if said.code.is_none() || reason.is_empty() || said.err.contains("panicked") {
-            self.site.violate(format!("{command} ends with {:?}: {}", said.code, said.err));
+        if said.status.code().is_none() || reason.is_empty() || errors.contains("panicked") {
+            self.site.violate(format!("{command} ends with {}: {errors}", said.status));
         }
         Err(reason)
     }

@@ -1,20 +1,19 @@
 //! Prints the steps of a run, and counts what has taken effect.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::locks::lock;
+use parking_lot::Mutex;
 
 static COUNTS: Mutex<BTreeMap<&str, BTreeMap<String, usize>>> = Mutex::new(BTreeMap::new());
 
-pub(crate) const FAULTS: &str = "faults that took effect";
+pub(super) const FAULTS: &str = "faults that took effect";
 
 /// The steps since the last call of [`take_steps`].
 static STEPS: Mutex<String> = Mutex::new(String::new());
 
 /// Prints a step with the time of day in UTC, as the logs of the members have it.
-pub(crate) fn say(text: impl AsRef<str>) {
+pub(super) fn say(text: impl AsRef<str>) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let seconds = now.as_secs();
     let millis = now.subsec_millis();
@@ -23,25 +22,25 @@ pub(crate) fn say(text: impl AsRef<str>) {
     let second = seconds % 60;
     let line = format!("{hour:02}:{minute:02}:{second:02}.{millis:03} {}\n", text.as_ref());
     print!("{line}");
-    lock(&STEPS).push_str(&line);
+    STEPS.lock().push_str(&line);
 }
 
-pub(crate) fn take_steps() -> String {
-    std::mem::take(&mut lock(&STEPS))
+pub(super) fn take_steps() -> String {
+    std::mem::take(&mut STEPS.lock())
 }
 
-pub(crate) fn count(table: &'static str, row: impl Into<String>, number: usize) {
-    *lock(&COUNTS).entry(table).or_default().entry(row.into()).or_default() += number;
+pub(super) fn count(table: &'static str, row: impl Into<String>, number: usize) {
+    *COUNTS.lock().entry(table).or_default().entry(row.into()).or_default() += number;
 }
 
-pub(crate) fn print_counts() {
-    for (table, rows) in lock(&COUNTS).iter() {
+pub(super) fn print_counts() {
+    for (table, rows) in COUNTS.lock().iter() {
         println!("\n{table}");
         rows.iter().for_each(|(row, number)| println!("{number:8}  {row}"));
     }
 }
 
 /// The end of a binary's output, on one line.
-pub(crate) fn last_line(text: &str) -> String {
+pub(super) fn last_line(text: &str) -> String {
     format!("{:.400}", text.trim().lines().last().unwrap_or_default())
 }

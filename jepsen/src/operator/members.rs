@@ -4,16 +4,15 @@ use std::sync::OnceLock;
 use std::time::Instant;
 
 use fastrand::Rng;
-use kelson_tests::tools::copy_dir;
 
-use crate::checks::must;
-use crate::job::{Halt, Job, Outcome};
-use crate::journal::{FAULTS, count};
-use crate::locks::lock;
-use crate::site::{Binary, Row, Site, TIMEOUT};
+use super::checks::must;
+use super::job::{Halt, Job, Outcome};
+use super::journal::{FAULTS, count};
+use super::site::{Binary, Row, Site, TIMEOUT, url_at};
+use crate::dial::client_url;
 
 /// Starts the first members of a cluster.
-pub(crate) fn found(site: &Site, binary: Binary) -> Option<()> {
+pub(super) fn found(site: &Site, binary: Binary) -> Option<()> {
     let machines: Vec<usize> = (0..site.setup.size).map(|_| site.new_machine(binary)).collect();
     let hands = site.all_hands();
     start_as_founders(site, &machines);
@@ -26,9 +25,9 @@ pub(crate) fn found(site: &Site, binary: Binary) -> Option<()> {
 }
 
 /// The caller holds their hands.
-pub(crate) fn start_as_founders(site: &Site, machines: &[usize]) {
+pub(super) fn start_as_founders(site: &Site, machines: &[usize]) {
     let row = |&machine: &usize| Row { machine, url: site.peer_url(machine), ..Row::default() };
-    *lock(&site.roster) = machines.iter().map(row).collect();
+    *site.roster.lock() = machines.iter().map(row).collect();
     for &machine in machines {
         site.set(machine, |it| {
             it.is_founder = true;
@@ -41,7 +40,7 @@ pub(crate) fn start_as_founders(site: &Site, machines: &[usize]) {
 }
 
 /// Does something without faults, where it has to succeed.
-pub(crate) fn calmly<T>(
+pub(super) fn calmly<T>(
     site: &Site,
     name: &str,
     rng: &mut Rng,
@@ -53,7 +52,7 @@ pub(crate) fn calmly<T>(
 }
 
 /// Stops a member, and starts a Kelson on its files.
-pub(crate) fn migrate(job: &mut Job, machine: usize, binary: Binary) -> Outcome {
+pub(super) fn migrate(job: &mut Job, machine: usize, binary: Binary) -> Outcome {
     let site = job.site;
     job.retry(|job| {
         if site.state(machine).binary != binary {
@@ -71,14 +70,14 @@ pub(crate) fn migrate(job: &mut Job, machine: usize, binary: Binary) -> Outcome 
 }
 
 /// Gives a member to etcd. The announcement may be left out while another member runs etcd.
-pub(crate) fn hand_back(job: &mut Job, machine: usize, mut announces: bool) -> Outcome {
+pub(super) fn hand_back(job: &mut Job, machine: usize, mut announces: bool) -> Outcome {
     let site = job.site;
     let release = format!("--etcd-version={}", site.setup.release);
     job.retry(|job| {
         let starts = site.state(machine).starts;
         if announces {
             site.healthy(machine)?;
-            let endpoint = site.endpoint(job.any_voter(|at| !site.is_etcd(at)).unwrap_or(machine));
+            let endpoint = client_url(job.any_voter(|at| !site.is_etcd(at)).unwrap_or(machine));
             let name = format!("m{machine}");
             let flags = [&release, "--command-timeout=20s", "--endpoints", &endpoint];
             job.step(|| job.kelson(&[&["hand-back", &name], &flags[..]].concat()))?;
@@ -102,7 +101,7 @@ pub(crate) fn hand_back(job: &mut Job, machine: usize, mut announces: bool) -> O
 }
 
 /// Adds a member on a new machine, and starts it.
-pub(crate) fn add(job: &mut Job, binary: Binary, is_learner: bool) -> Outcome<usize> {
+pub(super) fn add(job: &mut Job, binary: Binary, is_learner: bool) -> Outcome<usize> {
     let site = job.site;
     let machine = site.new_machine(binary);
     let name = format!("m{machine}");
@@ -127,10 +126,10 @@ pub(crate) fn add(job: &mut Job, binary: Binary, is_learner: bool) -> Outcome<us
     Ok(machine)
 }
 
-pub(crate) fn promote(job: &mut Job, machine: usize) -> Outcome {
+pub(super) fn promote(job: &mut Job, machine: usize) -> Outcome {
     let site = job.site;
     let listed = || site.row(machine)?.ok_or_else(|| format!("m{machine} is not listed"));
-    let known = lock(&site.roster).iter().find(|row| row.machine == machine).cloned();
+    let known = site.roster.lock().iter().find(|row| row.machine == machine).cloned();
     let id = format!("{:x}", job.retry(|_| known.clone().map_or_else(listed, Ok))?.id);
     job.retry(|job| {
         let said = job.ctl(&["member", "promote", &id]);
@@ -152,7 +151,7 @@ fn forgotten(job: &Job, change: &str, machine: usize) -> String {
 }
 
 /// Adds a learner and promotes it.
-pub(crate) fn grow(job: &mut Job, binary: Binary) -> Outcome<usize> {
+pub(super) fn grow(job: &mut Job, binary: Binary) -> Outcome<usize> {
     let machine = add(job, binary, true)?;
     promote(job, machine).map(|()| machine)
 }
@@ -160,9 +159,7 @@ pub(crate) fn grow(job: &mut Job, binary: Binary) -> Outcome<usize> {
 /// After `kelson readdress`, the members with etcd need Kelson until the log has all new addresses.
 fn may_leave(site: &Site, machine: usize) -> Result<(), String> {
     let is_former = |row: &Row| {
-        let ports = site.state(row.machine).ports;
-        site.wanted().contains(&row.machine)
-            && !ports.iter().any(|port| site.url_at(row.machine, *port) == row.url)
+        site.wanted().contains(&row.machine) && !site.peer_urls(row.machine).contains(&row.url)
     };
     if site.runs(machine) && !site.is_etcd(machine) && site.list()?.iter().any(is_former) {
         return Err("a member is listed with its former address".to_owned());
@@ -171,7 +168,7 @@ fn may_leave(site: &Site, machine: usize) -> Result<(), String> {
 }
 
 /// Removes a member, and switches its machine off.
-pub(crate) fn remove(job: &mut Job, row: &Row) -> Outcome {
+pub(super) fn remove(job: &mut Job, row: &Row) -> Outcome {
     let site = job.site;
     let machine = row.machine;
     let id = format!("{:x}", row.id);
@@ -191,7 +188,7 @@ pub(crate) fn remove(job: &mut Job, row: &Row) -> Outcome {
     })?;
     job.retry(|job| {
         job.on(machine, || {
-            lock(&site.removed).push(row.id);
+            site.removed.lock().push(row.id);
             site.retire(machine);
             Ok(())
         })
@@ -199,7 +196,7 @@ pub(crate) fn remove(job: &mut Job, row: &Row) -> Outcome {
 }
 
 /// The machine of a voter dies. The operator removes the member and adds another one.
-pub(crate) fn replace(job: &mut Job, row: &Row) -> Outcome {
+pub(super) fn replace(job: &mut Job, row: &Row) -> Outcome {
     let site = job.site;
     job.retry(|job| {
         job.on(row.machine, || {
@@ -214,22 +211,14 @@ pub(crate) fn replace(job: &mut Job, row: &Row) -> Outcome {
 }
 
 /// Gives a member of a running cluster another peer URL.
-pub(crate) fn update(job: &mut Job, row: &Row) -> Outcome {
+pub(super) fn update(job: &mut Job, row: &Row) -> Outcome {
     let site = job.site;
     let machine = row.machine;
     let id = format!("{:x}", row.id);
-    let port = job.retry(|job| {
-        job.on(machine, || {
-            // The machine has both addresses until the cluster knows the new one.
-            let port = site.state(machine).ports.iter().max().expect("it has a port") + 1;
-            site.set(machine, |it| it.ports.insert(0, port));
-            site.open_ports(machine);
-            Ok(port)
-        })
-    })?;
-    let url = site.url_at(machine, port);
-    // `kelson readdress` may have given it a third one.
-    let is_current = || site.state(machine).ports.contains(&port);
+    let former = job.retry(|job| job.on(machine, || Ok(site.state(machine).port)))?;
+    let url = url_at(machine, former + 1);
+    // `kelson readdress` may have given the member a third port.
+    let is_current = || site.state(machine).port == former;
     job.retry(|job| {
         let asked = job.any_voter(|_| true)?;
         let words = ["member", "update", &id, "--peer-urls", &url];
@@ -244,7 +233,7 @@ pub(crate) fn update(job: &mut Job, row: &Row) -> Outcome {
                 return Ok(false);
             }
             site.stop(&[machine]);
-            site.set(machine, |it| it.ports = vec![port]);
+            site.set(machine, |it| it.port = former + 1);
             site.start(machine);
             Ok(true)
         })
@@ -253,7 +242,7 @@ pub(crate) fn update(job: &mut Job, row: &Row) -> Outcome {
 }
 
 /// Defragments a running member a few times, or a stopped Kelson.
-pub(crate) fn defragment(job: &mut Job, machine: usize) -> Outcome {
+pub(super) fn defragment(job: &mut Job, machine: usize) -> Outcome {
     let site = job.site;
     if site.is_etcd(machine) || job.rng.bool() {
         return (0..4).try_for_each(|_| {
@@ -273,7 +262,7 @@ pub(crate) fn defragment(job: &mut Job, machine: usize) -> Outcome {
 }
 
 /// Damages the files of a Kelson member, which `--auto-heal` then replaces.
-pub(crate) fn heal(job: &mut Job, row: &Row) -> Outcome {
+pub(super) fn heal(job: &mut Job, row: &Row) -> Outcome {
     let site = job.site;
     let machine = row.machine;
     let data = site.data_dir(machine);
@@ -301,7 +290,7 @@ pub(crate) fn heal(job: &mut Job, row: &Row) -> Outcome {
 }
 
 /// Reverts a follower to a copy that lacks a write which it has acknowledged.
-pub(crate) fn revert(job: &mut Job) -> Outcome {
+pub(super) fn revert(job: &mut Job) -> Outcome {
     let site = job.site;
     // Another Kelson has to answer the reverted one.
     if site.voters().len() < site.etcd_voters() + 2 {
@@ -310,11 +299,9 @@ pub(crate) fn revert(job: &mut Job) -> Outcome {
     let row =
         job.claim(|row| !row.is_learner && !site.is_etcd(row.machine) && !site.leads(row.machine))?;
     let machine = row.machine;
-    let member = site.data_dir(row.machine).join("member");
-    let copy = site.data_dir(machine).with_extension("copy");
     let hand = site.hand(machine);
     site.kill(machine);
-    copy_dir(&member, &copy);
+    site.cluster.lock().copy(machine).expect("copy the data");
     site.start(machine);
     job.until_healthy(machine)?;
     let term = job.retry(|_| site.status(machine))?.raft_term;
@@ -323,7 +310,7 @@ pub(crate) fn revert(job: &mut Job) -> Outcome {
         job.retry(|_| site.takes_write(machine).then_some(()).ok_or("no write".to_owned()))?;
     }
     site.kill(machine);
-    std::fs::remove_dir_all(&member).and_then(|()| std::fs::rename(copy, &member)).expect("revert");
+    site.cluster.lock().set_back(machine).expect("revert");
     count(FAULTS, "revert of a member", 1);
     start_damaged(site, machine);
     drop(hand);
@@ -351,7 +338,7 @@ fn until_healed(job: &mut Job, row: &Row, is_witnessed: impl Fn() -> bool) -> Ou
     }
     job.retry(|job| {
         job.on(machine, || {
-            lock(&site.removed).extend((id != row.id).then_some(row.id));
+            site.removed.lock().extend((id != row.id).then_some(row.id));
             site.set(machine, |it| it.is_damaged = false);
             Ok(())
         })

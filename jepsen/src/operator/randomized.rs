@@ -1,17 +1,19 @@
 //! Randomized operations: rounds of two actions at a time under faults, each followed by the checks.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
+use kelson_fabric::Fabric;
 
-use crate::checks::{a_majority_serves, nothing_is_lost};
-use crate::job::{Halt, Job, Outcome};
-use crate::journal::{count, say};
-use crate::members::{self, calmly};
-use crate::site::{Binary, Setup, Site};
-use crate::{faults, whole};
+use super::checks::{a_majority_serves, nothing_is_lost};
+use super::job::{Halt, Job, Outcome};
+use super::journal::{count, say};
+use super::members::{self, calmly};
+use super::site::{Binary, Setup, Site};
+use super::{faults, whole};
+use crate::plan::Plan;
 
 /// Rounds on one cluster. The checks read its whole history, which must therefore stay short.
 const ROUNDS: usize = 8;
@@ -153,11 +155,12 @@ impl Action {
 }
 
 /// Plays on one cluster after the other, each with the next seed. Returns the violations.
-pub(crate) fn run(seed: u64, time: Duration, size: usize) -> Vec<String> {
+pub(super) fn run(plan: &Plan, fabric: &Fabric, time: Duration) -> Vec<String> {
+    let size = plan.members;
     let end = Instant::now() + time;
     WEIGHTS.iter().for_each(|(action, _)| count(ACTIONS, format!("{action:?}"), 0));
     let mut violations = Vec::new();
-    for seed in (0..).map(|number| seed.wrapping_add(number)) {
+    for seed in (0..).map(|number| plan.seed.wrapping_add(number)) {
         let mut rng = Rng::with_seed(seed);
         let release = ["3.5", "3.6", "3.7"][rng.usize(..3)];
         let has_short_log = rng.bool();
@@ -166,8 +169,9 @@ pub(crate) fn run(seed: u64, time: Duration, size: usize) -> Vec<String> {
             "seed {seed}: {size} members, etcd {release}, short log {has_short_log}, strict \
              {is_strict}"
         ));
-        let setup = Setup { release, size, has_short_log, is_strict, old: None };
-        let played = Site::run(setup, |site| _ = play(site, &mut rng, end));
+        let setup = Setup { release, size, has_short_log, is_strict };
+        let played =
+            Site::run(plan, fabric, &seed.to_string(), setup, |site| _ = play(site, &mut rng, end));
         violations.extend(played.err().map(|violation| format!("seed {seed}: {violation}")));
         count("in all", "clusters", 1);
         if Instant::now() >= end {
@@ -178,12 +182,11 @@ pub(crate) fn run(seed: u64, time: Duration, size: usize) -> Vec<String> {
 }
 
 fn play(site: &Site, rng: &mut Rng, end: Instant) -> Option<()> {
-    say(format!("logs and data: {}", site.dir.display()));
     if rng.u8(..3) == 0 {
         members::found(site, Binary::Kelson)?;
     } else {
         members::found(site, Binary::Etcd)?;
-        for machine in 0..rng.usize(..site.setup.size) {
+        for machine in 1..=rng.usize(..site.setup.size) {
             calmly(site, "prepare", rng, |job| members::migrate(job, machine, Binary::Kelson))?;
         }
     }
@@ -247,7 +250,7 @@ fn round(site: &Site, rng: &mut Rng, pair: [Action; 2]) {
             })
         });
         faults::play(site, rng);
-        let floor = site.floor.write().unwrap_or_else(PoisonError::into_inner);
+        let floor = site.floor.write();
         site.machines().for_each(|machine| site.set(machine, |it| it.down_until = None));
         say("  the faults have ended");
         if a_majority_serves(site).is_some() {

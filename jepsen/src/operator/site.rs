@@ -1,94 +1,84 @@
-//! The machines of one cluster. Each has a loopback address, a data directory and a binary, which a
+//! The machines of one cluster. Each has a slot of the network, a data directory and a binary, which a
 //! supervisor keeps running as systemd would. The supervisor also checks each end of a process.
 
-use std::io::{Read, Seek, SeekFrom};
-use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::ExitStatus;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 
-use kelson_testkit::cluster::{Cluster, MemberSetup};
+use kelson_fabric::{Fabric, address};
 use kelson_testkit::ledger::{Ledger, Load};
-use kelson_testkit::page::Page;
-use kelson_tests::binaries::{kelson_binary, shim};
-use kelson_tests::tools::peer;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustix::process::Signal;
+use tokio::runtime::Handle;
 
-use crate::journal::{count, last_line, say, take_steps};
-use crate::links::Links;
-use crate::locks::lock;
+use super::journal::{count, last_line, say, take_steps};
+use crate::cluster::Cluster;
+use crate::dial::{PEER_PORT, client_url};
+use crate::plan::Plan;
 
 /// Time limit for anything that must happen, generous enough for a very busy machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Most machines of a cluster, with those that have left it.
-const MACHINES: usize = 100;
-
-/// These ports lie below those of all other tests.
-const CLIENT_PORT: u16 = 11_379;
-const LISTEN_PORT: u16 = 11_380;
-const FIRST_PEER_PORT: u16 = 11_400;
+pub(super) const MACHINES: usize = 100;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Binary {
+pub(super) enum Binary {
     #[default]
     Kelson,
-    /// The earlier version of Kelson.
+    /// The last release of Kelson.
     Old,
     Etcd,
 }
 
 /// What the operator knows about a machine.
 #[derive(Clone, Default)]
-pub(crate) struct State {
-    pub(crate) binary: Binary,
+pub(super) struct State {
+    pub(super) binary: Binary,
     /// The supervisor keeps its member running.
-    pub(crate) is_wanted: bool,
+    pub(super) is_wanted: bool,
     /// The supervisor waits until then.
-    pub(crate) down_until: Option<Instant>,
-    /// The ports at which peers reach it. It advertises the last one.
-    pub(crate) ports: Vec<u16>,
+    pub(super) down_until: Option<Instant>,
+    /// The peer port that it advertises. It also listens on the next, to which `member update` moves it.
+    pub(super) port: u16,
     /// Its flags describe a new cluster.
-    pub(crate) is_founder: bool,
+    pub(super) is_founder: bool,
     /// It was added, and has not been listed with its name yet.
-    pub(crate) is_joining: bool,
+    pub(super) is_joining: bool,
     /// Its removal was requested.
-    pub(crate) is_leaving: bool,
+    pub(super) is_leaving: bool,
     /// Its files were damaged, and it has not healed yet.
-    pub(crate) is_damaged: bool,
+    pub(super) is_damaged: bool,
     /// An action has chosen it.
-    pub(crate) is_claimed: bool,
-    pub(crate) starts: u32,
-    /// Length of its log before its last start.
-    log_from: u64,
+    pub(super) is_claimed: bool,
+    pub(super) starts: u32,
 }
 
 /// A row of the cluster's list of members.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Row {
-    pub(crate) id: u64,
-    pub(crate) machine: usize,
-    pub(crate) url: String,
-    pub(crate) is_learner: bool,
-    pub(crate) has_name: bool,
+pub(super) struct Row {
+    pub(super) id: u64,
+    pub(super) machine: usize,
+    pub(super) url: String,
+    pub(super) is_learner: bool,
+    pub(super) has_name: bool,
 }
 
 /// What stays the same for all members of a cluster.
-pub(crate) struct Setup {
+pub(super) struct Setup {
     /// The release of its etcd members.
-    pub(crate) release: &'static str,
-    pub(crate) size: usize,
+    pub(super) release: &'static str,
+    pub(super) size: usize,
     /// Members keep so little of their log that they often send snapshots.
-    pub(crate) has_short_log: bool,
-    pub(crate) is_strict: bool,
-    pub(crate) old: Option<PathBuf>,
+    pub(super) has_short_log: bool,
+    pub(super) is_strict: bool,
 }
 
 impl Setup {
-    pub(crate) fn max_learners(&self) -> usize {
+    pub(super) fn max_learners(&self) -> usize {
         if self.release == "3.5" { 1 } else { 2 }
     }
 
@@ -106,25 +96,29 @@ impl Setup {
     }
 }
 
-pub(crate) struct Site {
-    pub(crate) setup: Setup,
-    pub(crate) dir: PathBuf,
-    pub(crate) links: Arc<Links>,
-    pub(crate) runtime: tokio::runtime::Runtime,
+pub(super) fn url_at(machine: usize, port: u16) -> String {
+    format!("http://{}:{port}", address(machine))
+}
+
+pub(super) struct Site {
+    pub(super) setup: Setup,
+    pub(super) plan: Plan,
+    pub(super) fabric: Fabric,
+    pub(super) runtime: Handle,
     /// The list of members as it was last seen.
-    pub(crate) roster: Mutex<Vec<Row>>,
+    pub(super) roster: Mutex<Vec<Row>>,
     /// The ids whose removal the cluster has confirmed.
-    pub(crate) removed: Mutex<Vec<u64>>,
+    pub(super) removed: Mutex<Vec<u64>>,
     /// Each command of the operator shares it. Whoever needs a time without other commands takes it
     /// alone.
-    pub(crate) floor: RwLock<()>,
+    pub(super) floor: RwLock<()>,
     /// Rises when a new cluster takes the place of the former one.
-    pub(crate) era: AtomicU32,
+    pub(super) era: AtomicU32,
     /// Numbers the cluster token.
-    pub(crate) token: AtomicU32,
+    pub(super) token: AtomicU32,
     /// The number of commands that have succeeded.
-    pub(crate) commands: AtomicU32,
-    cluster: Mutex<Cluster>,
+    pub(super) commands: AtomicU32,
+    pub(super) cluster: Mutex<Cluster>,
     states: Vec<Mutex<State>>,
     /// Held by whoever starts or ends the process of a machine, or works on its files.
     hands: Vec<Mutex<()>>,
@@ -135,8 +129,19 @@ pub(crate) struct Site {
 
 impl Site {
     /// Plays on a new site. After a violation, its directory stays and the error names it.
-    pub(crate) fn run(setup: Setup, play: impl FnOnce(&Site)) -> Result<(), String> {
-        let site = Site::new(setup);
+    pub(super) fn run(
+        plan: &Plan,
+        fabric: &Fabric,
+        name: &str,
+        setup: Setup,
+        play: impl FnOnce(&Site),
+    ) -> Result<(), String> {
+        let plan = Plan { into: Some(plan.dir().join(name)), ..plan.clone() };
+        let dir = plan.dir();
+        say(format!("logs and data: {}", dir.display()));
+        // An earlier run with this seed may have left members.
+        std::fs::remove_dir_all(&dir).ok();
+        let site = Site::new(plan, fabric, setup);
         let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let supervisor = scope.spawn(|| {
@@ -152,20 +157,29 @@ impl Site {
             }
         });
         count("in all", "acknowledged writes", site.with_ledger(|it| it.acknowledged()));
-        let steps = take_steps();
-        let Some(violation) = site.violation.get() else { return Ok(()) };
-        lock(&site.cluster).keep_dir();
-        std::fs::write(site.dir.join("steps"), steps).expect("write the steps");
-        Err(format!("{violation}\n  logs and data: {}", site.dir.display()))
+        site.writes.lock().1.iter().for_each(Load::halt);
+        site.cluster.lock().stop(true).expect("end the members");
+        std::fs::write(dir.join("steps"), take_steps()).expect("write the steps");
+        if let Some(violation) = site.violation.get() {
+            return Err(format!("{violation}\n  logs and data: {}", dir.display()));
+        }
+        if !site.plan.keep {
+            std::fs::remove_dir_all(dir).expect("remove the data");
+        }
+        Ok(())
     }
 
-    fn new(setup: Setup) -> Site {
-        let cluster = Cluster::reserved(&kelson_binary(), MACHINES);
+    fn new(mut plan: Plan, fabric: &Fabric, setup: Setup) -> Site {
+        if setup.release != "3.7" {
+            plan.etcd_bin.set_file_name(format!("etcd-{}", setup.release));
+        }
+        plan.extra.splice(..0, setup.flags());
+        let cluster = Cluster::new(plan.setup(), fabric.clone()).expect("the binary is there");
         Site {
             setup,
-            dir: cluster.dir().to_owned(),
-            links: Arc::default(),
-            runtime: kelson_tests::runtime(),
+            plan,
+            fabric: fabric.clone(),
+            runtime: Handle::current(),
             roster: Mutex::default(),
             removed: Mutex::default(),
             floor: RwLock::default(),
@@ -173,8 +187,8 @@ impl Site {
             token: AtomicU32::new(0),
             commands: AtomicU32::new(0),
             cluster: Mutex::new(cluster),
-            states: (0..MACHINES).map(|_| Mutex::default()).collect(),
-            hands: (0..MACHINES).map(|_| Mutex::default()).collect(),
+            states: (0..=MACHINES).map(|_| Mutex::default()).collect(),
+            hands: (0..=MACHINES).map(|_| Mutex::default()).collect(),
             used: AtomicUsize::new(0),
             writes: Mutex::default(),
             violation: OnceLock::new(),
@@ -182,190 +196,139 @@ impl Site {
     }
 
     /// Records a broken promise. The first one ends the play.
-    pub(crate) fn violate(&self, text: impl Into<String>) {
+    pub(super) fn violate(&self, text: impl Into<String>) {
         let text = text.into();
         if self.violation.set(text.clone()).is_ok() {
             say(format!("VIOLATION: {text}"));
         }
     }
 
-    pub(crate) fn is_broken(&self) -> bool {
+    pub(super) fn is_broken(&self) -> bool {
         self.violation.get().is_some()
     }
 
     /// Every machine that has been used.
-    pub(crate) fn machines(&self) -> std::ops::Range<usize> {
-        0..self.used.load(Ordering::SeqCst)
+    pub(super) fn machines(&self) -> std::ops::RangeInclusive<usize> {
+        1..=self.used.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn wanted(&self) -> Vec<usize> {
+    pub(super) fn wanted(&self) -> Vec<usize> {
         self.machines().filter(|machine| self.state(*machine).is_wanted).collect()
     }
 
-    pub(crate) fn new_machine(&self, binary: Binary) -> usize {
-        let machine = self.used.fetch_add(1, Ordering::SeqCst);
-        self.set(machine, |it| (it.binary, it.ports) = (binary, vec![FIRST_PEER_PORT]));
-        Page::create(&self.page(machine)).expect("make the page");
-        let env = vec![("LD_PRELOAD", shim()), ("KELSON_FAULT_PAGE", self.page(machine))];
-        lock(&self.cluster).set_setup(machine, MemberSetup { data_dir: None, env });
+    pub(super) fn new_machine(&self, binary: Binary) -> usize {
+        let machine = self.used.fetch_add(1, Ordering::SeqCst) + 1;
+        self.set(machine, |it| (it.binary, it.port) = (binary, PEER_PORT));
+        self.cluster.lock().equip(machine, &[], false).expect("a folder for the machine");
         machine
     }
 
-    pub(crate) fn state(&self, machine: usize) -> State {
-        lock(&self.states[machine]).clone()
+    pub(super) fn state(&self, machine: usize) -> State {
+        self.states[machine].lock().clone()
     }
 
-    pub(crate) fn set<T>(&self, machine: usize, change: impl FnOnce(&mut State) -> T) -> T {
-        change(&mut lock(&self.states[machine]))
+    pub(super) fn set<T>(&self, machine: usize, change: impl FnOnce(&mut State) -> T) -> T {
+        change(&mut self.states[machine].lock())
     }
 
-    pub(crate) fn hand(&self, machine: usize) -> MutexGuard<'_, ()> {
-        lock(&self.hands[machine])
+    pub(super) fn hand(&self, machine: usize) -> MutexGuard<'_, ()> {
+        self.hands[machine].lock()
     }
 
-    pub(crate) fn try_hand(&self, machine: usize) -> Option<MutexGuard<'_, ()>> {
-        self.hands[machine].try_lock().ok()
+    pub(super) fn try_hand(&self, machine: usize) -> Option<MutexGuard<'_, ()>> {
+        self.hands[machine].try_lock()
     }
 
-    pub(crate) fn all_hands(&self) -> Vec<MutexGuard<'_, ()>> {
-        self.hands.iter().map(lock).collect()
+    pub(super) fn all_hands(&self) -> Vec<MutexGuard<'_, ()>> {
+        self.hands.iter().map(Mutex::lock).collect()
     }
 
-    /// The addresses depend on the process, so that no other run takes the port of a stopped member.
-    pub(crate) fn address(&self, machine: usize, port: u16) -> SocketAddr {
-        let pid = std::process::id();
-        (Ipv4Addr::new(127, (pid / 256 % 250 + 1) as u8, pid as u8, machine as u8 + 1), port).into()
+    pub(super) fn peer_url(&self, machine: usize) -> String {
+        url_at(machine, self.state(machine).port)
     }
 
-    pub(crate) fn client_address(&self, machine: usize) -> SocketAddr {
-        self.address(machine, CLIENT_PORT)
+    /// The URLs at which peers reach a machine.
+    pub(super) fn peer_urls(&self, machine: usize) -> [String; 2] {
+        let port = self.state(machine).port;
+        [url_at(machine, port), url_at(machine, port + 1)]
     }
 
-    pub(crate) fn endpoint(&self, machine: usize) -> String {
-        format!("http://{}", self.client_address(machine))
+    pub(super) fn data_dir(&self, machine: usize) -> PathBuf {
+        self.cluster.lock().data(machine)
     }
 
-    pub(crate) fn url_at(&self, machine: usize, port: u16) -> String {
-        format!("http://{}", self.address(machine, port))
-    }
-
-    pub(crate) fn port(&self, machine: usize) -> u16 {
-        *self.state(machine).ports.last().expect("it has a port")
-    }
-
-    pub(crate) fn peer_url(&self, machine: usize) -> String {
-        self.url_at(machine, self.port(machine))
-    }
-
-    pub(crate) fn data_dir(&self, machine: usize) -> PathBuf {
-        lock(&self.cluster).data_dir(machine)
-    }
-
-    pub(crate) fn data_flag(&self, machine: usize) -> String {
+    pub(super) fn data_flag(&self, machine: usize) -> String {
         format!("--data-dir={}", self.data_dir(machine).display())
     }
 
-    /// The file through which the preloaded library takes its orders.
-    pub(crate) fn page(&self, machine: usize) -> PathBuf {
-        self.dir.join(format!("page{machine}"))
-    }
-
-    pub(crate) fn token(&self) -> String {
+    pub(super) fn token(&self) -> String {
         format!("--initial-cluster-token=era{}", self.token.load(Ordering::SeqCst))
     }
 
-    pub(crate) fn runs(&self, machine: usize) -> bool {
-        lock(&self.cluster).pid(machine).is_some()
+    pub(super) fn runs(&self, machine: usize) -> bool {
+        self.cluster.lock().pid(machine).is_some()
     }
 
     /// Returns false if the member does not run.
-    pub(crate) fn signal(&self, machine: usize, signal: Signal) -> bool {
-        let cluster = lock(&self.cluster);
-        cluster.pid(machine).map(|_| cluster.signal(machine, signal)).is_some()
-    }
-
-    pub(crate) fn log_path(&self, machine: usize) -> PathBuf {
-        lock(&self.cluster).log_path(machine)
+    pub(super) fn signal(&self, machine: usize, signal: Signal) -> bool {
+        self.cluster.lock().signal(machine, signal).is_ok()
     }
 
     /// What a member has logged since its last start.
-    pub(crate) fn log(&self, machine: usize) -> String {
-        let mut bytes = Vec::new();
-        if let Ok(mut file) = std::fs::File::open(self.log_path(machine)) {
-            file.seek(SeekFrom::Start(self.state(machine).log_from)).expect("seek in the log");
-            file.read_to_end(&mut bytes).expect("read the log");
-        }
-        String::from_utf8_lossy(&bytes).into_owned()
+    pub(super) fn log(&self, machine: usize) -> String {
+        self.cluster.lock().last_log(machine)
     }
 
     /// Starts a member. The caller holds its hand, as for [`Site::kill`] and [`Site::stop`].
-    pub(crate) fn start(&self, machine: usize) {
+    pub(super) fn start(&self, machine: usize) {
         let State { binary, is_founder, is_wanted, .. } = self.state(machine);
-        let client = self.endpoint(machine);
+        let client = client_url(machine);
         let url = self.peer_url(machine);
-        let roster = lock(&self.roster).clone();
+        let roster = self.roster.lock().clone();
         let others = roster.iter().filter(|row| row.machine != machine);
         let others: String = others.map(|row| format!("m{}={},", row.machine, row.url)).collect();
         // These come after the flags of `Cluster`, and replace them.
         let mut flags = vec![
-            format!("--listen-client-urls={client}"),
-            format!("--advertise-client-urls={client}"),
-            format!("--listen-peer-urls={}", self.url_at(machine, LISTEN_PORT)),
+            format!("--listen-peer-urls={}", self.peer_urls(machine).join(",")),
             format!("--initial-advertise-peer-urls={url}"),
             format!("--initial-cluster={others}m{machine}={url}"),
             format!("--initial-cluster-state={}", if is_founder { "new" } else { "existing" }),
             self.token(),
         ];
-        flags.extend(self.setup.flags());
         if binary != Binary::Etcd {
             flags.push("--auto-heal".to_owned());
         }
-        let path = match (binary, self.setup.release) {
-            (Binary::Kelson, _) => kelson_binary(),
-            (Binary::Old, _) => self.setup.old.clone().expect("the old binary"),
-            (Binary::Etcd, "3.7") => peer("etcd"),
-            (Binary::Etcd, release) => peer(&format!("etcd-{release}")),
-        };
-        let mut cluster = lock(&self.cluster);
+        let mut cluster = self.cluster.lock();
         assert!(cluster.pid(machine).is_none(), "m{machine} runs already");
-        let log_from = std::fs::metadata(cluster.log_path(machine)).map_or(0, |log| log.len());
-        cluster.become_of(&path);
-        cluster.spawn_with(machine, &flags);
+        cluster.etcds.remove(&machine);
+        cluster.olds.remove(&machine);
+        cluster.etcds.extend((binary == Binary::Etcd).then_some(machine));
+        cluster.olds.extend((binary == Binary::Old).then_some(machine));
+        cluster.restart_with(machine, &flags).expect("start a member");
         drop(cluster);
         self.set(machine, |it| {
             it.is_wanted = true;
             it.down_until = None;
-            it.log_from = log_from;
             it.starts += 1;
         });
-        self.open_ports(machine);
         say(format!("    m{machine} starts {binary:?}"));
         if !is_wanted {
             let _entered = self.runtime.enter();
-            let mut writes = lock(&self.writes);
+            let mut writes = self.writes.lock();
             let load = writes.0.start_steady(&client, machine);
             writes.1.push(load);
         }
     }
 
-    /// Lets peers reach a running member at all its ports.
-    pub(crate) fn open_ports(&self, machine: usize) {
-        let Some(pid) = lock(&self.cluster).pid(machine) else { return };
-        let ports = self.state(machine).ports;
-        let advertised: Vec<_> = ports.iter().map(|port| self.address(machine, *port)).collect();
-        let target = self.address(machine, LISTEN_PORT);
-        self.runtime.block_on(self.links.open(machine, pid, &advertised, target));
-    }
-
     /// Returns false if the member did not run.
-    pub(crate) fn kill(&self, machine: usize) -> bool {
+    pub(super) fn kill(&self, machine: usize) -> bool {
         let runs = self.signal(machine, Signal::KILL);
         self.wait_end(machine, Signal::KILL);
         runs
     }
 
     /// Stops members with SIGTERM, all at once.
-    pub(crate) fn stop(&self, machines: &[usize]) {
+    pub(super) fn stop(&self, machines: &[usize]) {
         for &machine in machines {
             if self.signal(machine, Signal::TERM) {
                 say(format!("    m{machine} is stopped"));
@@ -375,7 +338,7 @@ impl Site {
     }
 
     /// Switches a machine off for good.
-    pub(crate) fn retire(&self, machine: usize) {
+    pub(super) fn retire(&self, machine: usize) {
         self.set(machine, |it| it.is_wanted = false);
         self.kill(machine);
     }
@@ -386,7 +349,7 @@ impl Site {
             self.notice_end(machine, Some(sent));
             if Instant::now() > deadline {
                 self.violate(format!("m{machine} does not end after {sent:?}"));
-                lock(&self.cluster).kill(machine);
+                self.cluster.lock().kill(machine).expect("a known machine");
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -403,8 +366,10 @@ impl Site {
     }
 
     fn notice_end(&self, machine: usize, sent: Option<Signal>) {
-        let Some(status) = lock(&self.cluster).ended(machine) else { return };
-        self.runtime.block_on(self.links.close(machine));
+        let mut cluster = self.cluster.lock();
+        let Some(status) = cluster.ended(machine) else { return };
+        cluster.kill(machine).expect("a known machine");
+        drop(cluster);
         let log = self.log(machine);
         if let Some(panic) = log.lines().find(|line| line.contains("panicked at")) {
             return self.violate(format!("m{machine} has panicked: {panic:.400}"));
@@ -462,23 +427,21 @@ impl Site {
     }
 
     /// Lets the writers finish, and gives the complete ledger to `work`. Then they go on.
-    pub(crate) fn with_ledger<T>(&self, work: impl FnOnce(&mut Ledger) -> T) -> T {
-        let mut writes = lock(&self.writes);
+    pub(super) fn with_ledger<T>(&self, work: impl FnOnce(&mut Ledger) -> T) -> T {
+        let mut writes = self.writes.lock();
         let (ledger, loads) = &mut *writes;
         loads.iter().for_each(Load::halt);
         loads.drain(..).for_each(|load| self.runtime.block_on(ledger.finish(load)));
         let done = work(ledger);
         let _entered = self.runtime.enter();
-        loads.extend(
-            self.wanted().into_iter().map(|at| ledger.start_steady(&self.endpoint(at), at)),
-        );
+        loads.extend(self.wanted().into_iter().map(|at| ledger.start_steady(&client_url(at), at)));
         done
     }
 
     /// Whether a member acknowledges a write.
-    pub(crate) fn takes_write(&self, machine: usize) -> bool {
-        let endpoint = self.endpoint(machine);
-        let mut writes = lock(&self.writes);
+    pub(super) fn takes_write(&self, machine: usize) -> bool {
+        let endpoint = client_url(machine);
+        let mut writes = self.writes.lock();
         self.runtime.block_on(writes.0.write_once(&endpoint)).is_some()
     }
 }

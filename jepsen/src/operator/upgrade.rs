@@ -1,16 +1,17 @@
-//! A cluster of the earlier version is upgraded one member at a time under load, and taken back.
+//! A cluster of the last release is upgraded one member at a time under load, and taken back.
 
-use std::path::Path;
 use std::time::Duration;
 
 use fastrand::Rng;
+use kelson_fabric::Fabric;
 
-use crate::checks::{a_majority_serves, must, nothing_is_lost};
-use crate::faults::kill_for;
-use crate::job::{Job, Outcome};
-use crate::journal::{count, say};
-use crate::members::{self, calmly};
-use crate::site::{Binary, Setup, Site};
+use super::checks::{a_majority_serves, must, nothing_is_lost};
+use super::faults::kill_for;
+use super::job::{Job, Outcome};
+use super::journal::{count, say};
+use super::members::{self, calmly};
+use super::site::{Binary, Setup, Site};
+use crate::plan::Plan;
 
 /// A leader compares the hash chains of the members every five seconds.
 const COMPARISON: Duration = Duration::from_secs(7);
@@ -21,12 +22,12 @@ const DONE: &str = "steps that took effect";
 const PURGE: Duration = Duration::from_secs(4);
 
 /// Plays without an etcd, and then with one among the members. Returns the violations.
-pub(crate) fn run(old: &Path) -> Vec<String> {
+pub(super) fn run(plan: &Plan, fabric: &Fabric) -> Vec<String> {
+    let size = plan.members;
     let played = [0, 1].map(|etcds| {
-        say(format!("three members, of which {etcds} run etcd"));
-        let old = Some(old.to_owned());
-        let setup = Setup { release: "3.7", size: 3, has_short_log: true, is_strict: false, old };
-        Site::run(setup, |site| _ = play(site, etcds))
+        say(format!("{size} members, of which {etcds} run etcd"));
+        let setup = Setup { release: "3.7", size, has_short_log: true, is_strict: false };
+        Site::run(plan, fabric, &format!("etcds-{etcds}"), setup, |site| _ = play(site, etcds))
     });
     played.into_iter().filter_map(Result::err).collect()
 }
@@ -34,7 +35,7 @@ pub(crate) fn run(old: &Path) -> Vec<String> {
 fn play(site: &Site, etcds: usize) -> Option<()> {
     let rng = &mut Rng::with_seed(1);
     members::found(site, if etcds == 0 { Binary::Old } else { Binary::Etcd })?;
-    let changing = etcds..site.setup.size;
+    let changing = etcds + 1..=site.setup.size;
     for machine in changing.clone() {
         calmly(site, "prepare", rng, |job| members::migrate(job, machine, Binary::Old))?;
     }
@@ -47,19 +48,16 @@ fn play(site: &Site, etcds: usize) -> Option<()> {
         }
     }
     // The log of a leader names a difference even if it cannot raise the alarm.
-    for machine in site.machines() {
-        let log = std::fs::read(site.log_path(machine)).expect("read a log");
-        if String::from_utf8_lossy(&log).contains("found different hash chains") {
-            site.violate(format!("m{machine} has found different hash chains"));
-        }
-    }
+    let found =
+        site.cluster.lock().lines(true, |line| line.contains("found different hash chains"));
+    found.into_iter().for_each(|line| site.violate(line));
     Some(())
 }
 
 /// Each binary leads. While both versions run, each leader also meets all kinds of work.
 fn stage(site: &Site, rng: &mut Rng) -> Option<()> {
     let binary = |machine: usize| site.state(machine).binary;
-    let machines = 0..site.setup.size;
+    let machines = 1..=site.setup.size;
     say(format!("stage {:?}", machines.clone().map(binary).collect::<Vec<_>>()));
     let first = |wanted| machines.clone().find(|machine| binary(*machine) == wanted);
     let kinds = [Binary::Old, Binary::Kelson, Binary::Etcd].map(first);

@@ -2,21 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kelson_testkit::ledger::Ledger;
-use kelson_tests::binaries::kelson_binary;
-use kelson_tests::tools::peer;
 use serde_json::Value;
 
-use crate::faults::{kill_for, sleep};
-use crate::job::{Halt, Job, Outcome};
-use crate::journal::{FAULTS, count};
-use crate::locks::lock;
-use crate::members::start_as_founders;
-use crate::site::{Binary, Site};
+use super::faults::{kill_for, sleep};
+use super::job::{Halt, Job, Outcome};
+use super::journal::{FAULTS, count};
+use super::members::start_as_founders;
+use super::site::{Binary, Site, url_at};
+use crate::dial::client_url;
 
 /// How long members stay down after the disaster, unless the operator gets to them before.
 const OUTAGE: Duration = Duration::from_secs(20);
@@ -25,7 +22,7 @@ const OUTAGE: Duration = Duration::from_secs(20);
 /// which is also the rollback after a refusal.
 fn alone<T>(job: &mut Job, work: impl FnOnce(&Job) -> Result<T, String>) -> Result<T, String> {
     let site = job.site;
-    let _floor = site.floor.write().unwrap_or_else(PoisonError::into_inner);
+    let _floor = site.floor.write();
     let _hands = site.all_hands();
     let is_late = job.is_superseded() || site.is_broken();
     let before = site.era.load(Ordering::SeqCst);
@@ -67,7 +64,7 @@ fn until_all_healthy(job: &mut Job, machines: &[usize]) -> Outcome {
 /// Ends the present cluster. All members have stopped.
 fn end_era(site: &Site, settle: impl FnOnce(&mut Ledger)) {
     site.machines().for_each(|machine| site.retire(machine));
-    let mut roster = lock(&site.roster);
+    let mut roster = site.roster.lock();
     site.era.fetch_add(1, Ordering::SeqCst);
     roster.clear();
     drop(roster);
@@ -115,7 +112,7 @@ fn make_dirs(
     })?;
     site.token.store(token, Ordering::SeqCst);
     // The same token brings the same ids back.
-    lock(&site.removed).retain(|_| !keeps_token);
+    site.removed.lock().retain(|_| !keeps_token);
     Ok(())
 }
 
@@ -141,9 +138,10 @@ fn start_beside(site: &Site, machines: &[usize], late: usize) {
 }
 
 /// Takes the cluster back to a snapshot. Exactly the writes after it are lost.
-pub(crate) fn restore(job: &mut Job) -> Outcome {
+pub(super) fn restore(job: &mut Job) -> Outcome {
     let site = job.site;
-    let file = site.dir.join(format!("snapshot-{:x}.db", job.rng.u32(..))).display().to_string();
+    let file =
+        site.plan.dir().join(format!("snapshot-{:x}.db", job.rng.u32(..))).display().to_string();
     let seen = job.retry(|job| {
         let machine = job.any_voter(|_| true)?;
         let seen = site.revision(machine)?;
@@ -160,11 +158,12 @@ pub(crate) fn restore(job: &mut Job) -> Outcome {
     sleep(&mut job.rng, 0..1500);
     // Only these releases have their own tool among the peers.
     let etcd_tool = match site.setup.release {
-        "3.5" => Some(peer("etcdctl-3.5")),
-        "3.7" => Some(peer("etcdutl")),
+        "3.5" => Some("etcdctl-3.5"),
+        "3.7" => Some("etcdutl"),
         _ => None,
     };
-    let etcd_tool = etcd_tool.filter(|_| job.rng.bool());
+    let etcd_tool =
+        etcd_tool.filter(|_| job.rng.bool()).map(|it| site.plan.etcd_bin.with_file_name(it));
     kill_for(site, &site.wanted(), OUTAGE);
     let machines = twice(job, |job| {
         let restored = alone(job, |job| {
@@ -182,7 +181,7 @@ pub(crate) fn restore(job: &mut Job) -> Outcome {
                 .filter(|_| voters.len() >= 3 && !site.has_etcd());
             make_dirs(site, &machines, late.is_some(), |machine, dir, flags| {
                 let words = [&["snapshot", "restore", &file, "--data-dir", dir], flags].concat();
-                job.tool(&tool_of(machine).unwrap_or_else(kelson_binary), &words)
+                job.tool(tool_of(machine).as_ref().unwrap_or(&site.plan.bin), &words)
             })?;
             job.say(format!("the cluster goes back to revision {revision}"));
             end_era(site, |ledger| ledger.go_back_to(revision));
@@ -201,7 +200,7 @@ pub(crate) fn restore(job: &mut Job) -> Outcome {
 }
 
 /// Stops a cluster of Kelson members, and makes a cluster of etcd from it. Nothing may be lost.
-pub(crate) fn export(job: &mut Job) -> Outcome {
+pub(super) fn export(job: &mut Job) -> Outcome {
     let site = job.site;
     let release = format!("--etcd-version={}", site.setup.release);
     // The docs promise that only for a cluster that ran until its members got SIGTERM.
@@ -236,7 +235,7 @@ pub(crate) fn export(job: &mut Job) -> Outcome {
 }
 
 /// All machines go down, and come back with other addresses. An etcd learns them from the log.
-pub(crate) fn readdress(job: &mut Job) -> Outcome {
+pub(super) fn readdress(job: &mut Job) -> Outcome {
     let site = job.site;
     let machines = twice(job, |job| {
         if job.rng.bool() {
@@ -248,8 +247,9 @@ pub(crate) fn readdress(job: &mut Job) -> Outcome {
             }
             let machines = site.wanted();
             site.stop(&machines);
-            let port = |at: usize| site.state(at).ports.iter().max().expect("it has a port") + 1;
-            let urls = machines.iter().map(|&at| format!("m{at}={}", site.url_at(at, port(at))));
+            // No member listens on one of its former ports afterwards.
+            let port = |at: usize| site.state(at).port + 2;
+            let urls = machines.iter().map(|&at| format!("m{at}={}", url_at(at, port(at))));
             let urls = urls.collect::<Vec<_>>().join(",");
             let tell = |flag: &str| {
                 machines.iter().filter(|machine| !site.is_etcd(**machine)).try_for_each(|machine| {
@@ -263,7 +263,7 @@ pub(crate) fn readdress(job: &mut Job) -> Outcome {
             }
             for &machine in &machines {
                 let port = port(machine);
-                site.set(machine, |it| it.ports = vec![port]);
+                site.set(machine, |it| it.port = port);
             }
             Ok(machines)
         });
@@ -273,7 +273,7 @@ pub(crate) fn readdress(job: &mut Job) -> Outcome {
 }
 
 /// Most voters are lost. One of those that are left goes on, and the other machines join it.
-pub(crate) fn recover(job: &mut Job) -> Outcome {
+pub(super) fn recover(job: &mut Job) -> Outcome {
     let site = job.site;
     let (survivor, others) = twice(job, |job| {
         let voters = job.retry(|_| match site.voters() {
@@ -294,7 +294,7 @@ pub(crate) fn recover(job: &mut Job) -> Outcome {
         let is_etcds = site.data_dir(machine).join("member/snap").exists();
         let mut is_wiped = job.rng.bool() || is_etcds || site.state(machine).is_damaged;
         job.retry(|job| {
-            let endpoint = site.endpoint(job.any_voter(|_| true)?);
+            let endpoint = client_url(job.any_voter(|_| true)?);
             job.on(machine, || {
                 if std::mem::take(&mut is_wiped) {
                     set_aside(site, machine);

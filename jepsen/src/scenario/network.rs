@@ -3,11 +3,12 @@
 use std::io;
 use std::time::Duration;
 
+use kelson_fabric::{CONTROLLER, Rule};
+
 use super::{cast, note, recovered, recovered_within, wait};
 use crate::call::PREFIX;
 use crate::client::Client;
 use crate::cluster::Target;
-use crate::fabric::{CONTROLLER, Rule};
 use crate::history::{Call, Outcome};
 use crate::nemesis::member::{join, remove};
 use crate::run::Run;

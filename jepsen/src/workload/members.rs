@@ -39,7 +39,7 @@ impl Script for Members {
             // If the outcome of an addition or removal was unknown, the member list shows whether
             // the learner exists. Learners with other addresses belong to a fault.
             (Call::Members, Outcome::Ok) if self.admin => {
-                let own = format!("http://{}:", crate::fabric::address(NOBODY));
+                let own = format!("http://{}:", kelson_fabric::address(NOBODY));
                 let members = &mut op.detail.members.iter();
                 let learner = members.find(|row| row.learner && row.url.starts_with(&own));
                 self.learner = learner.map(|member| member.id);
@@ -53,5 +53,5 @@ impl Script for Members {
 fn url(draw: &mut Draw<'_>) -> String {
     draw.board.learners += 1;
     let number = draw.board.learners;
-    format!("http://{}:{}", crate::fabric::address(NOBODY), 1024 + number % 60_000)
+    format!("http://{}:{}", kelson_fabric::address(NOBODY), 1024 + number % 60_000)
 }

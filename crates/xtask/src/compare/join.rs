@@ -17,6 +17,7 @@ use super::tls_client::Rows;
 use crate::servers;
 
 pub(super) const JOIN: &str = "a new member, s";
+pub(super) const SLOWDOWN: &str = "put p99 meanwhile, as a factor";
 
 pub(super) const ROUNDS: usize = 3;
 /// Time between two puts, and how long they are measured without a join.
@@ -64,6 +65,7 @@ pub(super) fn measure(cluster: &mut Cluster, members: usize) -> Result<Rows, Box
         (JOIN, median(&mut times)),
         ("put p99 before it, ms", alone),
         ("put p99 meanwhile, ms", median(&mut latencies)),
+        (SLOWDOWN, median(&mut latencies) / alone),
     ])
 }
 

@@ -41,10 +41,26 @@ use work::{WORKS, Work};
 /// Keys that are there before the first work.
 const KEYS: u64 = 100_000;
 
+type Measure = fn(&Options) -> Result<(), Box<dyn std::error::Error>>;
+
+/// The measurements that print tables of their own.
+const TABLES: [(&str, Measure); 10] = [
+    (scale::NAME, |options| Ok(scale::measure(options)?)),
+    (overload::NAME, overload::measure),
+    (clients::NAME, |options| Ok(clients::compare(options)?)),
+    (kube::NAME, kube::measure),
+    (everyday::NAME, everyday::measure),
+    (window::NAME, window::measure),
+    (pods::NAME, pods::measure),
+    (replay::NAME, replay::measure),
+    (resume::NAME, resume::measure),
+    (failover::NAME, failover::measure),
+];
+
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The works. `load` and `size` draw plots in target/compare, and `scale`, `overload`, `clients`,
-    /// `kube`, `everyday`, `pods`, `resume`, `failover`, `fault-mixes`, `rollback-window` and `replay` print tables of
+    /// `kube`, `everyday`, `pods`, `resume`, `failover`, `rollback-window` and `replay` print tables of
     /// their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,
@@ -54,7 +70,7 @@ pub(crate) struct Args {
     /// Length of one measurement
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Number of mixes for `clients` and `fault-mixes`
+    /// Number of mixes for `clients`
     #[arg(long, default_value_t = 12)]
     seeds: u64,
     /// The first of them
@@ -140,38 +156,9 @@ pub(crate) fn run(args: Args) -> Result<(), String> {
     for plot in options.names.iter().filter(|name| plots::NAMES.contains(&name.as_str())) {
         plots::draw(plot, &options)?;
     }
-    if options.names.iter().any(|name| name == scale::NAME) {
-        scale::measure(&options)?;
-    }
-    if options.names.iter().any(|name| name == overload::NAME) {
-        overload::measure(&options).map_err(|error| error.to_string())?;
-    }
-    if options.names.iter().any(|name| name == clients::NAME) {
-        clients::compare(&options)?;
-    }
-    if options.names.iter().any(|name| name == kube::NAME) {
-        kube::measure(&options).map_err(|error| error.to_string())?;
-    }
-    if options.names.iter().any(|name| name == everyday::NAME) {
-        everyday::measure(&options).map_err(|error| error.to_string())?;
-    }
-    if options.names.iter().any(|name| name == window::NAME) {
-        window::measure(&options).map_err(|error| error.to_string())?;
-    }
-    if options.names.iter().any(|name| name == pods::NAME) {
-        pods::measure(&options).map_err(|error| error.to_string())?;
-    }
-    if options.names.iter().any(|name| name == replay::NAME) {
-        replay::measure(&options).map_err(|error| error.to_string())?;
-    }
-    if options.names.iter().any(|name| name == resume::NAME) {
-        resume::measure(&options).map_err(|error| error.to_string())?;
-    }
-    if options.names.iter().any(|name| name == failover::NAME) {
-        failover::measure(&options).map_err(|error| error.to_string())?;
-    }
-    if options.names.iter().any(|name| name == failover::mixes::NAME) {
-        failover::mixes::compare(&options).map_err(|error| error.to_string())?;
+    for (_, measure) in TABLES.iter().filter(|(name, _)| options.names.iter().any(|it| it == name))
+    {
+        measure(&options).map_err(|error| error.to_string())?;
     }
     let is_wanted =
         |name: &str| options.names.is_empty() || options.names.iter().any(|n| n == name);
@@ -284,9 +271,8 @@ fn names_all() -> impl Iterator<Item = &'static str> {
     WORKS
         .iter()
         .map(|work| work.name)
-        .chain([million::NAME, scale::NAME, overload::NAME, clients::NAME, replay::NAME])
-        .chain([kube::NAME, everyday::NAME, window::NAME, pods::NAME, resume::NAME, failover::NAME])
-        .chain([failover::mixes::NAME])
+        .chain([million::NAME])
+        .chain(TABLES.map(|(name, _)| name))
         .chain(plots::NAMES)
 }
 

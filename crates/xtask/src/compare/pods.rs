@@ -8,9 +8,9 @@ use kelson_api::etcdserverpb::kv_client::KvClient;
 use kelson_testkit::cluster::Cluster;
 use tokio::runtime::Runtime;
 
-use super::join::{self, JOIN, ROUNDS};
+use super::join::{self, JOIN, ROUNDS, SLOWDOWN};
 use super::table::median;
-use super::target::Target::{self, AtMost};
+use super::target::Target::{self, AtMost, KelsonAtMost};
 use super::tls_client::{Rows, TlsClient};
 use super::{Options, Peer, columns};
 use crate::servers;
@@ -24,7 +24,8 @@ const FILLING: usize = 32;
 const UPDATES: &str = "kube --objects=5000 --val-size=2048 --rate=940 --duration=25s --clients=60 --conns=12 --list-rate=0";
 
 const MEMORY: &str = "50,000 pods, three members: resident memory, MiB";
-const TARGETS: [(&str, Target); 2] = [(MEMORY, AtMost(1.0)), (JOIN, AtMost(0.5))];
+const TARGETS: [(&str, Target); 3] =
+    [(MEMORY, AtMost(1.0)), (JOIN, AtMost(0.5)), (SLOWDOWN, KelsonAtMost(3.0))];
 
 pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
     let peers = options.chosen_peers();

@@ -12,7 +12,7 @@ use crate::binaries::{self, build_fast, cargo, root, run_command};
 use crate::dist::{self, static_binary as shipped};
 use crate::interop::{self, Extent};
 use crate::peers::{self, capture};
-use crate::{faults, guarantees, kube, mutants, operator, versions};
+use crate::{faults, guarantees, kube, mutants, versions};
 
 /// A name, and the test.
 type NightlyStep = (&'static str, fn(&Scope) -> Result<(), String>);
@@ -39,7 +39,7 @@ pub(super) const STEPS: [NightlyStep; 24] = [
     }),
     ("status-page", |_| kube::test(&build_fast(&[])?, "TestStatusPage")),
     ("migrations", |_| versions::migrations(&shipped()?, &[])),
-    ("upgrade", |_| operator::upgrade(None)),
+    ("upgrade", |_| faults::upgrade(None)),
     ("operator", operations),
     ("mutants", mutants),
     ("fuzzers", fuzzers::run),
@@ -113,8 +113,6 @@ fn promises(scope: &Scope) -> Result<(), String> {
     run_command(&mut nextest(scope, &server, &filters.join("|"))?)?;
     commands.iter().try_for_each(|line| {
         let shorter = match line.split(' ').next() {
-            Some("failover") => "--rounds=5",
-            Some("replace") => "--rounds=2 --mib=32",
             Some("storm") => "--seconds=20",
             Some("migrate") => "--rounds=1",
             _ => "",
@@ -172,7 +170,7 @@ fn operations(scope: &Scope) -> Result<(), String> {
     ["--members=3", "--members=5"].into_iter().try_for_each(|members| {
         let minutes = scope.size("--minutes=3", "--minutes=45");
         let seed = format!("--seed={}", scope.seed());
-        run_command(operator::command()?.args(["randomized", minutes, members, &seed]))
+        faults::operator(&[minutes, members, &seed].map(str::to_owned))
     })
 }
 

@@ -1,22 +1,21 @@
 //! The faults of one member, and the troubles of all that must cause no election.
-//! strace delays the syncs, because a Go binary loads no library.
 
 use std::io;
-use std::process::{Command, Stdio};
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kelson_api::etcdserverpb::kv_client::KvClient;
 use kelson_api::etcdserverpb::{CompactionRequest, PutRequest};
+use kelson_fabric::{Fabric, Rule};
 use kelson_testkit::cluster::Cluster;
-use kelson_testkit::member::Member;
+use kelson_testkit::stall::Stall;
 use rustix::process::Signal;
 use tonic::transport::Channel;
 
-use super::network;
-
 /// Writers at each member under full load, each of which waits for its response.
 const WRITERS: usize = 128;
+/// What a sync of a hung disk takes.
+const HUNG: Duration = Duration::from_secs(1000);
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Fault {
@@ -50,33 +49,49 @@ impl Fault {
     pub(super) fn inflict(
         self,
         cluster: &Cluster,
+        fabric: Option<&Fabric>,
         faulty: usize,
         sync_ms: u64,
         is_over: impl Fn() -> bool,
     ) -> io::Result<()> {
         let member = &cluster.members[faulty];
-        let all = Vec::from_iter(0..cluster.members.len());
+        let slots = Vec::from_iter(1..=cluster.members.len());
+        let fabric = || fabric.expect("a fault that drops packets has a fabric");
+        let mut writers = tokio::task::JoinSet::new();
+        let mut stall = None;
+        let pid = member.pid().expect("the member runs");
         match self {
-            Fault::FollowerDiskSlow => return delay_syncs(member, sync_ms, is_over),
+            Fault::FollowerDiskSlow => {
+                stall = Some(Stall::of_syncs(pid, Duration::from_millis(sync_ms))?)
+            }
             Fault::FollowerDiskHung | Fault::LeaderDiskHung => {
-                return delay_syncs(member, 1_000_000, is_over);
+                stall = Some(Stall::of_syncs(pid, HUNG)?)
             }
             Fault::LeaderKilled => _ = member.signal(Signal::KILL),
             Fault::LeaderFrozen => member.pause(),
-            Fault::LeaderStarved => starve(member, 300, is_over),
-            Fault::LeaderVanished => return network::lose(cluster, &[faulty], 100),
-            Fault::PacketLoss => return network::lose(cluster, &all, 5),
+            Fault::LeaderStarved => {
+                while !is_over() {
+                    for (signal, millis) in [(Signal::STOP, 300), (Signal::CONT, 30)] {
+                        member.signal(signal);
+                        sleep(Duration::from_millis(millis));
+                    }
+                }
+            }
+            Fault::LeaderVanished => fabric().split(&[slots[faulty]], &slots),
+            Fault::PacketLoss => {
+                fabric().set_around(&slots, &slots, Rule { loss: 0.05, ..Rule::default() })
+            }
             Fault::FullLoad => {
-                let mut writers = tokio::task::JoinSet::new();
-                for channel in all.into_iter().map(|member| cluster.channel(member)) {
+                for channel in cluster.members.iter().map(|member| member.channel()) {
                     (0..WRITERS)
                         .for_each(|writer| _ = writers.spawn(write(channel.clone(), writer)));
                 }
-                while !is_over() {
-                    sleep(Duration::from_millis(50));
-                }
             }
         }
+        while !is_over() {
+            sleep(Duration::from_millis(50));
+        }
+        drop(stall);
         Ok(())
     }
 }
@@ -94,40 +109,4 @@ async fn write(channel: Channel, writer: usize) {
             );
         }
     }
-}
-
-/// Lets the process run for 30 ms after each stop.
-pub(super) fn starve(member: &Member, stop_ms: u64, is_over: impl Fn() -> bool) {
-    while !is_over() {
-        for (signal, millis) in [(Signal::STOP, stop_ms), (Signal::CONT, 30)] {
-            member.signal(signal);
-            sleep(Duration::from_millis(millis));
-        }
-    }
-}
-
-pub(super) fn delay_syncs(
-    member: &Member,
-    millis: u64,
-    is_over: impl Fn() -> bool,
-) -> io::Result<()> {
-    let mut strace = Command::new("strace")
-        .args(["-fqq", "--output=/dev/null", "--trace=fsync,fdatasync"])
-        .arg(format!("--inject=fsync,fdatasync:delay_enter={millis}ms"))
-        .args(member.pid().map(|pid| format!("--attach={pid}")))
-        .stdin(Stdio::null())
-        .spawn()
-        .map_err(|error| io::Error::other(format!("cannot run strace: {error}")))?;
-    let begun = Instant::now();
-    while !is_over() {
-        if let Some(status) = strace.try_wait()? {
-            return Err(io::Error::other(format!(
-                "strace has ended after {:?}: {status}",
-                begun.elapsed()
-            )));
-        }
-        sleep(Duration::from_millis(50));
-    }
-    strace.kill()?;
-    strace.wait().map(drop)
 }

@@ -2,9 +2,6 @@
 //! that begins its puts on schedule, whether or not earlier ones have ended.
 
 mod fault;
-mod line;
-pub(super) mod mixes;
-mod network;
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -13,13 +10,15 @@ use std::time::{Duration, Instant};
 use clap::ValueEnum;
 use kelson_api::etcdserverpb::kv_client::KvClient;
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest};
-use kelson_testkit::cluster::once_healthy;
+use kelson_fabric::{CONTROLLER, Fabric};
+use kelson_testkit::cluster::{Cluster, once_healthy};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use self::fault::Fault;
-use super::{Cluster, Options, Peer, columns, plots};
+use super::{Options, Peer, columns, plots};
+use crate::servers;
 
 /// Selects this measurement on the command line.
 pub(super) const NAME: &str = "failover";
@@ -69,9 +68,11 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
         for peer in &peers {
             let mut figures = BTreeMap::<_, Vec<f64>>::new();
             for number in 0..settings.runs {
-                let once = || tokio::runtime::Runtime::new()?.block_on(run(peer, fault, options));
-                let puts = if fault.drops_packets() { network::isolated(once)? } else { once() };
-                let puts = puts.map_err(|error| error.to_string())?;
+                // The run has a thread of its own, because the thread may move into a network namespace.
+                let puts =
+                    std::thread::scope(|scope| scope.spawn(|| once(peer, fault, options)).join());
+                let puts =
+                    puts.map_err(|_| "a run has panicked")?.map_err(|error| error.to_string())?;
                 points.extend(timeline(peer.name, &puts).filter(|_| number == 0));
                 for (row, figure) in rows(&puts, fault, 1000.0 * settings.fault_seconds as f64) {
                     figures.entry(row).or_default().push(figure);
@@ -93,14 +94,35 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Returns the puts of each member, those of the faulty one first.
-async fn run(peer: &Peer, fault: Fault, options: &Options) -> Result<Vec<Vec<Put>>, Failure> {
+/// Only faults of the network need root and the fabric; the others are measured on loopback.
+fn once(peer: &Peer, fault: Fault, options: &Options) -> Result<Vec<Vec<Put>>, Failure> {
     let count = options.members.max(3);
-    let settings = &options.failover;
-    let cluster = match fault.drops_packets() {
-        true => network::start(&peer.binary, count, false)?.0,
-        false => Cluster::start(peer, count).running,
+    let fabric = fault.drops_packets().then(|| Fabric::new(count, fastrand::u64(..))).transpose();
+    let fabric = fabric.map_err(|error| format!("network namespaces need root: {error}"))?;
+    let cluster = match &fabric {
+        Some(fabric) => {
+            fabric.enter(CONTROLLER).map(|()| servers::start_in(fabric, &peer.binary, count))?
+        }
+        None => servers::start(&peer.binary, count),
     };
+    tokio::runtime::Runtime::new()?.block_on(run(
+        peer,
+        &cluster,
+        fabric.as_ref(),
+        fault,
+        &options.failover,
+    ))
+}
+
+/// Returns the puts of each member, those of the faulty one first.
+async fn run(
+    peer: &Peer,
+    cluster: &Cluster,
+    fabric: Option<&Fabric>,
+    fault: Fault,
+    settings: &Settings,
+) -> Result<Vec<Vec<Put>>, Failure> {
+    let count = cluster.members.len();
     cluster.wait_for_version();
     let faulty = (cluster.leader().await + usize::from(!fault.hits_leader())) % count;
     let start = Instant::now();
@@ -117,7 +139,7 @@ async fn run(peer: &Peer, fault: Fault, options: &Options) -> Result<Vec<Vec<Put
         tokio::spawn(client(channel(step), step, start, length(step), settings.clone()))
     }));
     tokio::time::sleep(BEFORE).await;
-    fault.inflict(&cluster, faulty, settings.sync_ms, || {
+    fault.inflict(cluster, fabric, faulty, settings.sync_ms, || {
         clients.iter().all(|it| it.is_finished())
     })?;
     let mut puts = Vec::new();
