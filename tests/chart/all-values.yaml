@@ -3,8 +3,8 @@ image: registry.example/kelson/etcd:0.3.0
 imagePullPolicy: Always
 imagePullSecrets: [registry]
 replicas: 5
-initialClusterState: existing
-extraArgs: [--auto-compaction-retention=1h]
+rootPasswordSecret: root-password
+extraArgs: [--auto-compaction-retention=5m]
 extraEnv: [{ name: ETCD_LOG_LEVEL, value: warn }]
 tls:
   serverSecret: given-server
@@ -26,6 +26,11 @@ nodeSelector: { disk: ssd }
 tolerations: [{ key: storage, operator: Exists }]
 priorityClassName: system-cluster-critical
 serviceAccountName: backup-writer
+networkPolicy:
+  enabled: true
+  clients: [{ podSelector: { matchLabels: { role: shop } } }]
+  metrics: [{ namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: monitoring } } }]
+podLabels: { cost-center: "42" }
 podAnnotations: { team: platform }
 podSecurityContext: { runAsUser: 4242 }
 probes:

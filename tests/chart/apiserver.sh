@@ -42,15 +42,16 @@ kubectl apply --filename="$TESTS/statefulset-0.2.0.yaml"
 kubectl apply --warnings-as-errors --filename="$DIST/kubernetes/statefulset.yaml"
 helm install etcd "$CHART" --set image=kelson --take-ownership --server-side=false
 
-echo "An upgrade changes the members only one at a time, and restores only stopped ones."
-refuses "the cluster has 3 members" upgrade --set replicas=4
-refuses "the cluster has 3 members" upgrade --set replicas=5,initialClusterState=existing
-upgrade --set replicas=4,initialClusterState=existing
-upgrade --set replicas=3,initialClusterState=existing
+echo "An upgrade scales, and restores or recovers only stopped members."
+upgrade --set replicas=5
+upgrade --set replicas=3
 kubectl patch statefulset etcd --subresource=status --patch='{"status": {"replicas": 3}}'
 refuses "members that have stopped" upgrade --set 'stopped=true,restore={--latest}'
+refuses "members that have stopped" upgrade --set stopped=true,survivor=etcd-1
 upgrade --set stopped=true
 kubectl patch statefulset etcd --subresource=status --patch='{"status": {"replicas": 0}}'
+upgrade --set stopped=true,survivor=etcd-1
+kubectl get job etcd-1-recover
 upgrade --set 'stopped=true,restore={--latest},storage.directory=restored'
 kubectl get job etcd-{0,1,2}-restore
 upgrade --set storage.directory=restored
@@ -62,6 +63,6 @@ define Certificate cert-manager.io
 define PodMonitor monitoring.coreos.com
 define PrometheusRule monitoring.coreos.com
 kubectl wait --for=condition=Established --all customresourcedefinitions
-helm template own-ca "$CHART" --set image=kelson,tls.certManager.enabled=true | kubectl apply --warnings-as-errors --filename=-
+helm template own-ca "$CHART" --set image=kelson,tls.certManager.enabled=true,rootPasswordSecret=root | kubectl apply --warnings-as-errors --filename=-
 helm template all "$CHART" --values "$TESTS/all-values.yaml" --set 'stopped=true,restore={--latest}' |
   kubectl apply --warnings-as-errors --filename=-

@@ -3,7 +3,7 @@ set -euo pipefail
 
 TESTS=$(dirname "${BASH_SOURCE[0]}")
 DIST=$TESTS/../../crates/cli/dist
-CHART=$DIST/helm/kelson
+CHART=${CHART:-$DIST/helm/kelson}
 export HOME=$PWD
 
 fail() { echo "failed: $1"; tail -n 20 ./*.log; exit 1; }

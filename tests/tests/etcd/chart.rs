@@ -30,13 +30,12 @@ fn render(flag: &str) -> Said {
 }
 
 /// Runs a script of tests/chart in namespaces of its own.
-fn run_script(name: &str, argument: &str) {
+fn run_script(name: &str) {
     let dir = tempfile::tempdir().expect("a directory");
     let apiserver = root().join("target/kube/kubernetes-server-1.34.3/bin/kube-apiserver");
     let status = Command::new("unshare")
         .args(["--net", "--mount", "--pid", "--kill-child", "--mount-proc", "bash"])
         .arg(root().join("tests/chart").join(name))
-        .arg(argument)
         .env_clear()
         .env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", tools().display()))
         .env("KELSON", kelson_binary())
@@ -48,6 +47,7 @@ fn run_script(name: &str, argument: &str) {
 }
 
 mod slow {
+    use kelson_tests::tools::copy_dir;
     use serde_json::Value;
 
     use super::*;
@@ -75,10 +75,12 @@ mod slow {
         let rules = fs::read_to_string(dist("prometheus/rules.yaml")).expect("the rules");
         let header = "# A copy of ../../prometheus/rules.yaml, because Helm reads only the files of a chart.";
         check_generated("helm/kelson/rules.yaml", &format!("{header}\n{rules}"));
-        // Both would change what the users of earlier manifests rely on.
-        let values = "autoHeal=false,clientEnvironment=false";
+        // The users of earlier manifests give etcdctl flags, which it refuses beside the variables.
+        let values = "--set=image=registry.example/kelson/etcd:v3.7.5,clientEnvironment=false";
+        // The manifest is for any namespace, so the kubelet fills that in.
+        let variable = "--set=extraEnv[0].name=NAMESPACE,extraEnv[0].valueFrom.fieldRef.fieldPath=metadata.namespace";
         let objects =
-            render(&format!("--set=image=registry.example/kelson/etcd:v3.7.5,{values}")).ok();
+            helm(&["template", "etcd", "--namespace=$(NAMESPACE)", variable], values).ok();
         let manifest = format!(
             "# Three members of Kelson for programs in the same Kubernetes cluster, at https://etcd:2379.\n\
              # Set the image, make the two Secrets as ../helm/kelson/README.md says, then: kubectl apply -f statefulset.yaml\n\
@@ -98,21 +100,20 @@ mod slow {
             return;
         }
         let setting = match (name, schema["type"].as_str()) {
-            ("global", _) => return,
+            _ if ["global", "enabled"].contains(&path) => return,
             ("stopped", _) => "true",
             ("imagePullPolicy", _) => r#""Never""#,
-            ("initialClusterState", _) => r#""new""#,
             ("zones" | "nodes", _) => r#""ScheduleAnyway""#,
             ("size", _) => r#""1Ti""#,
             ("url", _) => r#""s3://other""#,
             ("endpoint", _) => r#""https://other""#,
             ("interval", _) => r#""2m""#,
             ("extraArgs" | "restore", _) => r#"["--other"]"#,
+            ("clients" | "metrics", _) => r#"[{"podSelector": {}}]"#,
             ("extraEnv" | "tolerations", _) => r#"[{"name": "other"}]"#,
             ("startup" | "liveness" | "readiness", _) => r#"{"periodSeconds": 2}"#,
-            ("labels" | "nodeSelector" | "podAnnotations", _) | (_, Some("object")) => {
-                r#"{"other": "1"}"#
-            }
+            ("labels" | "nodeSelector" | "podLabels" | "podAnnotations", _)
+            | (_, Some("object")) => r#"{"other": "1"}"#,
             (_, Some("boolean")) => "false",
             (_, Some("integer")) => "1",
             (_, Some("array")) => r#"["other"]"#,
@@ -146,6 +147,37 @@ mod slow {
     }
 
     #[test]
+    fn members_compact_unless_the_values_say_how() {
+        let compacts = |values: &str| {
+            render(&format!("--set=image=kelson{values}")).ok().contains("retention=1h")
+        };
+        assert!(compacts(""));
+        assert!(!compacts(",extraArgs={--auto-compaction-retention=0}"));
+        assert!(!compacts(",extraEnv[0].name=ETCD_AUTO_COMPACTION_MODE"));
+    }
+
+    #[test]
+    fn a_subchart_needs_a_name_of_its_own_and_uses_only_that() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let parent = dir.path().display().to_string();
+        fs::write(dir.path().join("Chart.yaml"), "{apiVersion: v2, name: parent, version: 1.0.0}")
+            .and_then(|()| fs::create_dir(dir.path().join("charts")))
+            .expect("written");
+        copy_dir(&dist("helm/kelson"), &dir.path().join("charts/kelson"));
+        let render = |name: &str| {
+            let values = format!(
+                "--set=kelson.image=kelson,kelson.enabled=true,kelson.tls.certManager.enabled=true,\
+                 kelson.monitoring.enabled=true,kelson.networkPolicy.enabled=true,\
+                 kelson.rootPasswordSecret=root,kelson.fullnameOverride={name}"
+            );
+            run(&tools().join("helm"), ["template", "shop", &parent, &values])
+        };
+        assert!(render("").failure(1).contains("a subchart needs fullnameOverride"));
+        let objects = render("store").ok();
+        assert!(objects.contains("name: store-members") && !objects.contains("shop"), "{objects}");
+    }
+
+    #[test]
     fn bad_values_are_refused_with_their_name() {
         for (values, error) in [
             ("image=", "image is not set"),
@@ -160,6 +192,13 @@ mod slow {
             ("tls.certManager.issuerRef.name=a", "issuerRef needs tls.certManager.enabled=true"),
             ("tls.peerSecret=etcd-server", "give the peers a CA of their own"),
             ("extraArgs={--data-dir=/a}", "extraArgs has --data-dir"),
+            ("extraArgs={--initial-cluster=a}", "extraArgs has --initial-cluster"),
+            ("initialClusterState=existing", "'initialClusterState' not allowed"),
+            ("podLabels.app=a", "podLabels has app"),
+            ("networkPolicy.clients[0].podSelector=null", "needs networkPolicy.enabled=true"),
+            ("survivor=etcd-0", "survivor needs stopped=true"),
+            ("stopped=true,survivor=etcd-3", "name one of the pods"),
+            ("stopped=true,survivor=etcd-0,backup.existingClaim=a,restore={--latest}", "both set"),
             ("extraEnv[0].name=ETCD_DATA_DIR", "extraEnv has ETCD_DATA_DIR"),
         ] {
             let said = render(&format!("--set=image=kelson,{values}")).failure(1);
@@ -169,7 +208,7 @@ mod slow {
 
     #[test]
     fn rendered_members_form_a_tls_cluster_and_survive_a_restart_of_each() {
-        run_script("members.sh", "restarts");
+        run_script("members.sh");
     }
 }
 
@@ -177,12 +216,12 @@ mod nightly {
     use super::run_script;
 
     #[test]
-    fn rendered_members_heal_grow_and_are_restored() {
-        run_script("members.sh", "all");
+    fn rendered_members_with_users_scale_lose_volumes_and_are_restored() {
+        run_script("life.sh");
     }
 
     #[test]
     fn kube_apiserver_accepts_the_objects_also_over_the_earlier_manifest() {
-        run_script("apiserver.sh", "");
+        run_script("apiserver.sh");
     }
 }

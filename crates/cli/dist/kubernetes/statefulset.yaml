@@ -15,6 +15,16 @@ spec:
     matchLabels: { app: etcd }
 
 ---
+# Source: kelson/templates/statefulset.yaml
+# The list of members is not in the pod template, so that a new list restarts no pod. Only a member without data needs it.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: etcd-members
+  labels: { app: etcd }
+data:
+  ETCD_INITIAL_CLUSTER: etcd-0=https://etcd-0.etcd-members:2380,etcd-1=https://etcd-1.etcd-members:2380,etcd-2=https://etcd-2.etcd-members:2380
+---
 # Source: kelson/templates/services.yaml
 apiVersion: v1
 kind: Service
@@ -50,7 +60,7 @@ metadata:
   labels: { app: etcd }
 spec:
   serviceName: etcd-members
-  # More members need `etcdctl member add` first, and a longer --initial-cluster.
+  # Each further member also needs an entry in the ConfigMap, and `kelson member add`.
   replicas: 3
   # One after the other, the first member would wait for a quorum for ever.
   podManagementPolicy: Parallel
@@ -58,7 +68,7 @@ spec:
     matchLabels: { app: etcd }
   template:
     metadata:
-      labels: { app: etcd }
+      labels: {"app":"etcd"}
     spec:
       # The variables of a Service named etcd would look like settings.
       enableServiceLinks: false
@@ -89,25 +99,32 @@ spec:
           image: "registry.example/kelson/etcd:v3.7.5"
           imagePullPolicy: IfNotPresent
           resources:
+            limits:
+              memory: 1Gi
             requests:
               cpu: 100m
-              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
+          envFrom:
+            - configMapRef: { name: etcd-members }
           env:
             - name: NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
           command:
             - /usr/local/bin/etcd
             - --name=$(NAME)
             - --data-dir=/var/lib/etcd/data
             - --listen-client-urls=https://0.0.0.0:2379
-            - --advertise-client-urls=https://$(NAME).etcd-members:2379
+            # OpenSSL accepts a wildcard only before two or more labels.
+            - --advertise-client-urls=https://$(NAME).etcd-members.$(NAMESPACE).svc:2379
             - --listen-peer-urls=https://0.0.0.0:2380
             - --initial-advertise-peer-urls=https://$(NAME).etcd-members:2380
-            - --initial-cluster=etcd-0=https://etcd-0.etcd-members:2380,etcd-1=https://etcd-1.etcd-members:2380,etcd-2=https://etcd-2.etcd-members:2380
             - --listen-metrics-urls=http://0.0.0.0:2381
             - --cert-file=/tls/server/tls.crt
             - --key-file=/tls/server/tls.key
@@ -119,6 +136,9 @@ spec:
             - --peer-client-cert-auth
             # The address of a pod changes, and only members have a certificate of this CA.
             - --peer-skip-client-san-verification
+            # Without it, pods with empty volumes could found a second cluster.
+            - --auto-heal
+            - --auto-compaction-retention=1h
           ports:
             - { name: client, containerPort: 2379 }
             - { name: peer, containerPort: 2380 }

@@ -1,6 +1,8 @@
-# All objects are named after the release: `helm install etcd …` serves at https://etcd:2379.
+# The name of all objects. Empty means that of the release: `helm install etcd …` serves at https://etcd:2379.
+# A subchart needs it. Another name is another cluster.
+fullnameOverride: ""
 
-# Required: the image that you have pushed. Give each version of Kelson its own tag, or name a digest.
+# Required. A published chart names its image here. Give each version of Kelson its own tag, or name a digest.
 image: ""
 imagePullPolicy: IfNotPresent
 # Names of Secrets.
@@ -8,13 +10,11 @@ imagePullSecrets: []
 
 # README.md says how to change the number of members later.
 replicas: 3
-# `existing` once members were added or removed.
-initialClusterState: new
-# A member whose volume is lost or damaged replaces itself.
-autoHeal: true
-# Gives etcdctl in the pods their endpoint and certificate. It then refuses the same settings as flags.
+# A Secret with the key `password`. A Job adds the user root with it, and turns authentication on.
+rootPasswordSecret: ""
+# Gives the commands in the pods their endpoint, certificate and root's password. They then refuse the same settings as flags.
 clientEnvironment: true
-# Further flags, such as --auto-compaction-retention=1h.
+# Further flags. The members keep one hour of history, unless you set --auto-compaction-retention here; 0 keeps all.
 extraArgs: []
 extraEnv: []
 
@@ -39,9 +39,10 @@ storage:
   # The data directory on each volume.
   directory: data
 
-# Kelson uses three quarters of limits.memory, or of the node.
+# Kelson uses three quarters of limits.memory: see docs/LIMITS.md. Kubernetes also requests that limit.
 resources:
-  requests: { cpu: 100m, memory: 256Mi }
+  requests: { cpu: 100m }
+  limits: { memory: 1Gi }
 
 backup:
   # The repository: a claim with ReadWriteMany, or a bucket. Without one there are no backups.
@@ -67,6 +68,15 @@ backup:
 stopped: false
 # Flags of `kelson backup restore` with a recovery point, such as [--latest]. README.md has the steps.
 restore: []
+# The pod whose data go on after a loss of quorum, such as etcd-0. README.md has the steps.
+survivor: ""
+
+# Only members reach the peer port.
+networkPolicy:
+  enabled: false
+  # Who reaches the client port and the metrics port, as in `from` of a NetworkPolicy. Empty means the pods of this namespace.
+  clients: []
+  metrics: []
 
 podDisruptionBudget:
   enabled: true
@@ -79,6 +89,7 @@ nodeSelector: {}
 tolerations: []
 priorityClassName: ""
 serviceAccountName: ""
+podLabels: {}
 podAnnotations: {}
 # On OpenShift, set runAsUser, runAsGroup and fsGroup to null.
 podSecurityContext:

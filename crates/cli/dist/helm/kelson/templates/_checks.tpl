@@ -2,8 +2,15 @@
 {{- define "kelson.check" -}}
 {{- $values := .Values }}
 {{- $_ := required "image is not set: push Kelson's image to your registry, and give --set image=REPOSITORY:TAG" $values.image }}
-{{- if not (regexMatch "^[a-z][-a-z0-9]{0,39}$" .Release.Name) }}
-{{- fail "the name of the release becomes a host name: begin with a letter, and use up to 40 letters, digits and hyphens" }}
+{{- $fullName := include "kelson.name" . }}
+{{- if not (or .Chart.IsRoot $values.fullnameOverride) }}
+{{- fail "a subchart needs fullnameOverride, or its objects would have the names of its parent's: for a cluster that exists, give the name of its StatefulSet" }}
+{{- end }}
+{{- if not (regexMatch "^[a-z][-a-z0-9]{0,39}$" $fullName) }}
+{{- fail "the name of the release, or fullnameOverride, becomes a host name: begin with a letter, and use up to 40 letters, digits and hyphens" }}
+{{- end }}
+{{- if hasKey $values.podLabels "app" }}
+{{- fail "podLabels has app, by which the Services find the members: use another label" }}
 {{- end }}
 {{- if eq (include "kelson.serverSecret" .) (include "kelson.peerSecret" .) }}
 {{- fail "tls.serverSecret and tls.peerSecret are the same, so each client could act as a member: give the peers a CA of their own" }}
@@ -14,10 +21,11 @@
 {{- $needs := list
   (list "tls.certManager." $values.tls.certManager (list "issuerRef" "dnsNames") $values.tls.certManager.enabled "tls.certManager.enabled=true")
   (list "monitoring." $values.monitoring (list "labels" "interval") $values.monitoring.enabled "monitoring.enabled=true")
+  (list "networkPolicy." $values.networkPolicy (list "clients" "metrics") $values.networkPolicy.enabled "networkPolicy.enabled=true")
   (list "backup.s3." $values.backup.s3 (list "endpoint" "region" "credentialsSecret" "caSecret") $values.backup.s3.url "backup.s3.url")
   (list "backup." $values.backup (list "interval" "keep" "keySecret") $hasRepository $repository)
   (list "" $values (list "restore") $hasRepository $repository)
-  (list "" $values (list "restore") $values.stopped "stopped=true") }}
+  (list "" $values (list "restore" "survivor") $values.stopped "stopped=true") }}
 {{- range $need := $needs }}
 {{- range $name := index $need 2 }}
 {{- if and (get (index $need 1) $name) (not (index $need 3)) }}
@@ -28,8 +36,14 @@
 {{- if and $values.backup.existingClaim $values.backup.s3.url }}
 {{- fail "backup.existingClaim and backup.s3.url are both set: choose one repository" }}
 {{- end }}
+{{- if and $values.restore $values.survivor }}
+{{- fail "restore and survivor are both set: choose the backups or the data of one member" }}
+{{- end }}
+{{- if and $values.survivor (not (regexMatch (printf "^%s-[0-%d]$" $fullName (sub $values.replicas 1)) $values.survivor)) }}
+{{- fail (printf "survivor is %s: name one of the pods, such as %s-0" $values.survivor $fullName) }}
+{{- end }}
 
-{{- $taken := list }}
+{{- $taken := list "--initial-cluster" }}
 {{- range include "kelson.flags" . | fromYamlArray }}
 {{- $taken = append $taken (splitList "=" . | first) }}
 {{- end }}
@@ -49,13 +63,9 @@
 {{- end }}
 {{- end }}
 
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
-{{- if and $values.restore .status.replicas }}
-{{- fail "restore needs members that have stopped: upgrade with only stopped=true first, and wait until the pods are gone" }}
-{{- end }}
-{{- $added := sub $values.replicas .spec.replicas }}
-{{- if and .spec.replicas $added (or (gt (mul $added $added) 1) (ne $values.initialClusterState "existing")) }}
-{{- fail (printf "replicas is %v, but the cluster has %v members: run `etcdctl member add` or `member remove` first, change replicas by one, and set initialClusterState=existing" $values.replicas .spec.replicas) }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $fullName }}
+{{- if and (or $values.restore $values.survivor) .status.replicas }}
+{{- fail "restore and survivor need members that have stopped: upgrade with only stopped=true first, and wait until the pods are gone" }}
 {{- end }}
 {{- end }}
 {{- end }}

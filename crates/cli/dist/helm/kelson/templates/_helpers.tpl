@@ -1,16 +1,21 @@
+{{/* The beginning of the names of all objects, and the host name for clients. */}}
+{{- define "kelson.name" -}}
+{{ .Values.fullnameOverride | default .Release.Name }}
+{{- end }}
+
 {{- define "kelson.serverSecret" -}}
-{{ .Values.tls.serverSecret | default (print .Release.Name "-server") }}
+{{ .Values.tls.serverSecret | default (print (include "kelson.name" .) "-server") }}
 {{- end }}
 
 {{- define "kelson.peerSecret" -}}
-{{ .Values.tls.peerSecret | default (print .Release.Name "-peer") }}
+{{ .Values.tls.peerSecret | default (print (include "kelson.name" .) "-peer") }}
 {{- end }}
 
 {{- define "kelson.initialCluster" -}}
+{{- $name := include "kelson.name" . }}
 {{- $members := list }}
 {{- range until (int .Values.replicas) }}
-{{- $name := printf "%s-%d" $.Release.Name . }}
-{{- $members = append $members (printf "%s=https://%s.%s-members:2380" $name $name $.Release.Name) }}
+{{- $members = append $members (printf "%s-%d=https://%s-%d.%s-members:2380" $name . $name . $name) }}
 {{- end }}
 {{- join "," $members }}
 {{- end }}
@@ -41,13 +46,10 @@
 - --name=$(NAME)
 - --data-dir=/var/lib/etcd/{{ .Values.storage.directory }}
 - --listen-client-urls=https://0.0.0.0:2379
-- --advertise-client-urls=https://$(NAME).{{ .Release.Name }}-members:2379
+# OpenSSL accepts a wildcard only before two or more labels.
+- --advertise-client-urls=https://$(NAME).{{ include "kelson.name" . }}-members.{{ .Release.Namespace }}.svc:2379
 - --listen-peer-urls=https://0.0.0.0:2380
-- --initial-advertise-peer-urls=https://$(NAME).{{ .Release.Name }}-members:2380
-- --initial-cluster={{ include "kelson.initialCluster" . }}
-{{- if eq .Values.initialClusterState "existing" }}
-- --initial-cluster-state=existing
-{{- end }}
+- --initial-advertise-peer-urls=https://$(NAME).{{ include "kelson.name" . }}-members:2380
 - --listen-metrics-urls=http://0.0.0.0:2381
 - --cert-file=/tls/server/tls.crt
 - --key-file=/tls/server/tls.key
@@ -59,8 +61,10 @@
 - --peer-client-cert-auth
 # The address of a pod changes, and only members have a certificate of this CA.
 - --peer-skip-client-san-verification
-{{- if .Values.autoHeal }}
+# Without it, pods with empty volumes could found a second cluster.
 - --auto-heal
+{{- if not (regexMatch "(?i)auto.compaction" (list .Values.extraArgs .Values.extraEnv | toJson)) }}
+- --auto-compaction-retention=1h
 {{- end }}
 {{- with include "kelson.repository" . }}
 - {{ print "--backup-to=" . | quote }}
@@ -74,7 +78,24 @@
 {{- include "kelson.repositoryFlags" . }}
 {{- end }}
 
-{{/* What the pods of members and of a restore share. */}}
+{{/* The labels of a pod, from a list of the root context and the value of `app`. */}}
+{{- define "kelson.podLabels" -}}
+{{ merge (dict "app" (last .)) (first .).Values.podLabels | toJson }}
+{{- end }}
+
+{{/* The variables with which the client connects, apart from its endpoint. */}}
+{{- define "kelson.login" -}}
+- { name: ETCDCTL_CACERT, value: /tls/server/ca.crt }
+- { name: ETCDCTL_CERT, value: /tls/server/tls.crt }
+- { name: ETCDCTL_KEY, value: /tls/server/tls.key }
+{{- with .Values.rootPasswordSecret }}
+- { name: ETCDCTL_USER, value: root }
+- name: ETCDCTL_PASSWORD
+  valueFrom: { secretKeyRef: { name: {{ quote . }}, key: password } }
+{{- end }}
+{{- end }}
+
+{{/* What the pods of members and of Jobs share. */}}
 {{- define "kelson.pod" -}}
 # The variables of a Service named etcd would look like settings.
 enableServiceLinks: false
@@ -96,10 +117,6 @@ imagePullSecrets:
 {{- define "kelson.container" -}}
 image: {{ quote .Values.image }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}
-{{- with .Values.backup.s3.credentialsSecret }}
-envFrom:
-  - secretRef: { name: {{ quote . }} }
-{{- end }}
 resources:
   {{- toYaml .Values.resources | nindent 2 }}
 securityContext:
@@ -141,5 +158,5 @@ securityContext:
 
 {{/* The alert rules select it. Those of etcd need a name with "etcd". */}}
 {{- define "kelson.job" -}}
-etcd/{{ .Release.Namespace }}/{{ .Release.Name }}
+etcd/{{ .Release.Namespace }}/{{ include "kelson.name" . }}
 {{- end }}

@@ -1,5 +1,5 @@
 {{- if .Values.tls.certManager.enabled }}
-{{- $name := .Release.Name }}
+{{- $name := include "kelson.name" . }}
 {{- $issuer := .Values.tls.certManager.issuerRef }}
 apiVersion: cert-manager.io/v1
 kind: Issuer

@@ -1,11 +1,12 @@
+{{- $name := include "kelson.name" . }}
 {{- if .Values.podDisruptionBudget.enabled }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
-  labels: { app: {{ .Release.Name }} }
+  name: {{ $name }}
+  labels: { app: {{ $name }} }
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: { app: {{ .Release.Name }} }
+    matchLabels: { app: {{ $name }} }
 {{- end }}

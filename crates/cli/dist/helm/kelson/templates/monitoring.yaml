@@ -1,14 +1,15 @@
+{{- $name := include "kelson.name" . }}
 {{- if .Values.monitoring.enabled }}
-{{- $labels := merge (dict) .Values.monitoring.labels (dict "app" .Release.Name) }}
+{{- $labels := merge (dict) .Values.monitoring.labels (dict "app" $name) }}
 {{- $job := include "kelson.job" . }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels: {{ toJson $labels }}
 spec:
   selector:
-    matchLabels: { app: {{ .Release.Name }} }
+    matchLabels: { app: {{ $name }} }
   podMetricsEndpoints:
     - port: metrics
       {{- with .Values.monitoring.interval }}
@@ -22,7 +23,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels: {{ toJson $labels }}
 spec:
   {{- .Files.Get "rules.yaml" | replace `job=~".*etcd.*"` (printf "job=%q" $job) | fromYaml | toYaml | nindent 2 }}

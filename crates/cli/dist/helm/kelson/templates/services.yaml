@@ -1,10 +1,11 @@
+{{- $name := include "kelson.name" . }}
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
-  labels: { app: {{ .Release.Name }} }
+  name: {{ $name }}
+  labels: { app: {{ $name }} }
 spec:
-  selector: { app: {{ .Release.Name }} }
+  selector: { app: {{ $name }} }
   ports:
     - { name: client, port: 2379 }
 ---
@@ -12,12 +13,12 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-members
-  labels: { app: {{ .Release.Name }} }
+  name: {{ $name }}-members
+  labels: { app: {{ $name }} }
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: { app: {{ .Release.Name }} }
+  selector: { app: {{ $name }} }
   ports:
     - { name: peer, port: 2380 }
     - { name: metrics, port: 2381 }

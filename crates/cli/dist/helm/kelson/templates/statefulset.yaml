@@ -1,5 +1,14 @@
 {{- include "kelson.check" . }}
-{{- $name := .Release.Name }}
+{{- $name := include "kelson.name" . }}
+# The list of members is not in the pod template, so that a new list restarts no pod. Only a member without data needs it.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-members
+  labels: { app: {{ $name }} }
+data:
+  ETCD_INITIAL_CLUSTER: {{ include "kelson.initialCluster" . }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -7,7 +16,7 @@ metadata:
   labels: { app: {{ $name }} }
 spec:
   serviceName: {{ $name }}-members
-  # More members need `etcdctl member add` first, and a longer --initial-cluster.
+  # Each further member also needs an entry in the ConfigMap, and `kelson member add`.
   replicas: {{ if .Values.stopped }}0{{ else }}{{ .Values.replicas }}{{ end }}
   # One after the other, the first member would wait for a quorum for ever.
   podManagementPolicy: Parallel
@@ -15,7 +24,7 @@ spec:
     matchLabels: { app: {{ $name }} }
   template:
     metadata:
-      labels: { app: {{ $name }} }
+      labels: {{ include "kelson.podLabels" (list . $name) }}
       {{- with .Values.podAnnotations }}
       annotations:
         {{- toYaml . | nindent 8 }}
@@ -47,14 +56,17 @@ spec:
       containers:
         - name: etcd
           {{- include "kelson.container" . | nindent 10 }}
+          envFrom:
+            - configMapRef: { name: {{ $name }}-members }
+            {{- with .Values.backup.s3.credentialsSecret }}
+            - secretRef: { name: {{ quote . }} }
+            {{- end }}
           env:
             - name: NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             {{- if .Values.clientEnvironment }}
             - { name: ETCDCTL_ENDPOINTS, value: "https://$(NAME).{{ $name }}-members:2379" }
-            - { name: ETCDCTL_CACERT, value: /tls/server/ca.crt }
-            - { name: ETCDCTL_CERT, value: /tls/server/tls.crt }
-            - { name: ETCDCTL_KEY, value: /tls/server/tls.key }
+            {{- include "kelson.login" . | nindent 12 }}
             {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
