@@ -37,6 +37,21 @@ const SINGLE: [(&str, &str, Runner); 11] = [
     ("log", "Shows the Raft log of a member.", |words| log::run(&words[1..])),
 ];
 
+/// The commands of daily work, each with a summary that keeps `kelson --help` within 80 columns.
+const DAILY: [(&str, &str); 11] = [
+    ("lab", "Starts a cluster on this machine, to try out."),
+    ("get", "Reads keys."),
+    ("put", "Writes a key."),
+    ("member", "Lists and changes the members of a cluster."),
+    ("top", "Shows the members, what fills them and what slows them."),
+    ("doctor", "Names each problem with its fix."),
+    ("history", "Shows the versions of a key or of a Kubernetes object."),
+    ("undo", "Brings back deleted or changed Kubernetes objects."),
+    ("backup", "Lists, verifies and restores backups."),
+    ("recover", "Recovers from quorum loss, or rejoins a member."),
+    ("preflight", "Says whether a running etcd can be migrated."),
+];
+
 /// Runs the command that the arguments name. All of etcd's own arguments begin with a dash, so none of
 /// them is a command. `ctl` has taken the requests to a cluster before.
 pub(crate) fn run(binary: &str, arguments: &[String]) -> Option<ExitCode> {
@@ -57,20 +72,44 @@ pub(crate) fn run(binary: &str, arguments: &[String]) -> Option<ExitCode> {
 fn groups() -> [(&'static str, Vec<Command>); 4] {
     let of = |tree: Command| tree.get_subcommands().cloned().collect();
     let single = SINGLE.map(|(name, about, _)| Command::new(name).about(about));
-    let whole = Command::new("ctl").about("Has all commands of etcdctl.");
+    let whole = Command::new("ctl").about("Is etcdctl, which also takes flags before its command.");
+    let requests = Vec::from_iter(std::iter::once(whole).chain(ctl::short_commands()));
+    let mut files: Vec<Command> = of(tools::tree());
+    files.retain(|tool| requests.iter().all(|request| request.get_name() != tool.get_name()));
     [
         ("Whole clusters", single.into()),
         ("Diagnostics", of(insight::tree())),
-        (
-            "Requests to a running cluster",
-            std::iter::once(whole).chain(ctl::short_commands()).collect(),
-        ),
-        ("Snapshots, and the files of a member that does not run", of(tools::tree())),
+        ("The commands of etcdctl", requests),
+        ("The files of a member that does not run", files),
     ]
 }
 
+/// The help that these arguments ask for under the name `kelson`, unless it is that of a command or of
+/// a member's flags.
+pub(crate) fn help(arguments: &[String]) -> Option<String> {
+    match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
+        ["--help" | "-help" | "-h"] => Some(overview()),
+        ["commands", "--help"] => Some(list()),
+        ["flags", "--help"] => Some(kelson_config::help_text()),
+        _ => None,
+    }
+}
+
+fn overview() -> String {
+    let daily = DAILY.map(|(name, about)| format!("  kelson {name:<10} {about}\n")).concat();
+    format!(
+        "Kelson is an etcd v3 server, with its client and tools.\n\n\
+         {daily}\n\
+         The commands of etcdctl and etcdutl work too, as in 'kelson snapshot save FILE'.\n\
+         Without a command, kelson runs a member, with the flags of etcd.\n\n  \
+         kelson help COMMAND   Explains a command, with examples.\n  \
+         kelson help commands  Lists all commands.\n  \
+         kelson help flags     Lists the flags of a member.\n"
+    )
+}
+
 /// One line for each command.
-pub(crate) fn list() -> String {
+fn list() -> String {
     let mut text = String::new();
     for (heading, commands) in groups() {
         text += &format!("{heading}:\n");
@@ -96,6 +135,13 @@ pub(crate) fn hint(arguments: &[String], is_kelson: bool) -> Option<String> {
     if !is_kelson {
         return None;
     }
+    if first == "migrate" {
+        return Some(
+            "Error: Kelson has no migrate. 'kelson export --etcd-version' writes a data directory for \
+             a release of etcd, and 'kelson preflight' begins a migration from etcd"
+                .to_owned(),
+        );
+    }
     let tree =
         Command::new("kelson").subcommands(groups().into_iter().flat_map(|(_, commands)| commands));
     if first.starts_with('-') {
@@ -110,7 +156,7 @@ pub(crate) fn hint(arguments: &[String], is_kelson: bool) -> Option<String> {
     }
     Some(match ctl::args::nearest_command(&tree, first) {
         near if near.is_empty() => {
-            format!("Error: unknown command {first:?}; 'kelson --help' lists all")
+            format!("Error: unknown command {first:?}; 'kelson help commands' lists all")
         }
         near => format!("Error: unknown command {first:?}; did you mean 'kelson {near}'?"),
     })

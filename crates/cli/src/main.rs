@@ -46,21 +46,15 @@ fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(word) => return refuse_bytes(&format!("the argument {word:?}")),
     };
+    if is_kelson && let Some(text) = commands::help(&arguments) {
+        return print(&text);
+    }
     if let Some(code) = commands::run(&binary, &arguments) {
         return code;
     }
     let environment = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
     match kelson_config::load(&arguments, environment) {
-        Ok(Invocation::Help) => {
-            let flags = kelson_config::help_text();
-            let commands = commands::list();
-            print(&match is_kelson {
-                true => format!(
-                    "{commands}\nWithout a command, kelson is a member with the flags of etcd.\n\n{flags}"
-                ),
-                false => format!("{flags}\n{commands}"),
-            })
-        }
+        Ok(Invocation::Help) => print(&kelson_config::help_text()),
         Ok(Invocation::Version) => print(&version::version_text_of(commands::COMMIT)),
         Ok(Invocation::Run(loaded)) => match changed_variable(&loaded.notices) {
             Some(name) => refuse_bytes(name),
@@ -157,6 +151,9 @@ fn log_notice(notice: &Notice) {
 /// threads than processors cost a tenth more time per call.
 const WORKERS_MIN: usize = 2;
 
+/// The exit code after which `dist/etcd.service` starts no member again. Without systemd, the code is etcd's 1.
+const NEEDS_OPERATOR: u8 = 78;
+
 fn run(LoadedConfig { config, notices }: LoadedConfig) -> ExitCode {
     if let Err(error) = logging::start(&config) {
         eprintln!("cannot open the log: {error}");
@@ -178,6 +175,7 @@ fn run(LoadedConfig { config, notices }: LoadedConfig) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    let auto_heal = config.auto_heal;
     let ended = runtime.block_on(async { tokio::spawn(serve::run(config)).await });
     match ended {
         Ok(Ok(end)) => {
@@ -187,13 +185,16 @@ fn run(LoadedConfig { config, notices }: LoadedConfig) -> ExitCode {
                 serve::ExitReason::Removed => ExitCode::SUCCESS,
             }
         }
-        Ok(Err(error @ serve::ServeError::DiffersFromEtcd(_))) => {
-            tracing::error!(target: logging::FATAL, %error, "the member stops");
-            ExitCode::FAILURE
-        }
         Ok(Err(error)) => {
-            tracing::error!(target: logging::FATAL, %error, "cannot start the member");
-            ExitCode::FAILURE
+            let has_run = matches!(error, serve::ServeError::DiffersFromEtcd(_));
+            let message = if has_run { "the member stops" } else { "cannot start the member" };
+            tracing::error!(target: logging::FATAL, %error, "{message}");
+            let has_systemd = std::env::var_os("NOTIFY_SOCKET").is_some();
+            if has_systemd && error.needs_operator(auto_heal) {
+                ExitCode::from(NEEDS_OPERATOR)
+            } else {
+                ExitCode::FAILURE
+            }
         }
         Err(error) => {
             tracing::error!(target: logging::FATAL, %error, "the server failed");

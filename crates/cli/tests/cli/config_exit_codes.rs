@@ -27,7 +27,7 @@ fn version_and_help_succeed_on_standard_output() {
     let first_line = format!("etcd Version: {}\nGit SHA: ", kelson_server::version::ETCD_VERSION);
     assert!(text.starts_with(&first_line), "{text}");
     for argument in ["--help", "-h"] {
-        let help = run(&[argument]);
+        let help = process::command().arg0("etcd").arg(argument).output().expect("runs");
         assert_eq!(help.status.code(), Some(0));
         let text = String::from_utf8(help.stdout).expect("text");
         assert!(text.contains("  --listen-client-urls http://localhost:2379\n"), "{text}");
@@ -42,7 +42,20 @@ fn the_first_words_lead_on_under_the_name_kelson() {
         ("kelson", "help doctor", 0, "Names each problem"),
         ("kelson", "doctr", 1, "'kelson doctor'"),
         ("kelson", "compact 5", 1, "'kelson compaction'"),
-        ("kelson", "snapshot save a.db", 1, "'kelson ctl snapshot save'"),
+        ("kelson", "help commands", 0, "kelson bench"),
+        ("kelson", "help flags", 0, "etcd [flags]"),
+        ("kelson", "--name a --help", 0, "etcd [flags]"),
+        ("kelson", "migrate", 1, "'kelson export --etcd-version'"),
+        ("kelson", "snapshot save", 128, "expects one argument"),
+        ("kelson", "snapshot status /nonexistent", 1, "/nonexistent"),
+        ("kelson", "defrag --help", 0, "kelson defrag"),
+        ("kelson", "defrag --data-dir /nonexistent --timeout 1s", 1, "/nonexistent"),
+        ("kelson", "check perf --help", 0, "kelson check perf"),
+        ("kelson", "check --data-dir perf", 1, "perf"),
+        ("kelson", "options", 0, "any command"),
+        ("kelson", "completion bash", 0, "_kelson"),
+        ("kelson", "auth enable --add-root --user=joe:a", 128, "needs --user=root"),
+        ("etcdutl", "defrag", 1, "required flag(s) \"data-dir\""),
         ("kelson", "--endpoints :1 get a", 2, "'kelson get --endpoints"),
         ("kelson", "--nane get", 2, "did you mean --name"),
         ("kelson", "--discovery-srv=a --name log --heartbeat-interval x", 2, "invalid value"),
@@ -53,6 +66,22 @@ fn the_first_words_lead_on_under_the_name_kelson() {
         let said = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
         assert!(said.lines().take(3).any(|it| it.contains(expected)), "{name} {line}: {said}");
         assert_eq!(output.status.code(), Some(code), "{name} {line}");
+    }
+}
+
+#[test]
+fn the_help_fits_one_screen_and_names_commands_that_exist() {
+    let text = |words: &[&str]| {
+        let output = process::command().arg0("kelson").args(words).output().expect("runs");
+        assert_eq!(output.status.code(), Some(0), "{words:?}");
+        String::from_utf8(output.stdout).expect("text")
+    };
+    let help = text(&["--help"]);
+    assert!(help.lines().count() < 24 && help.lines().all(|line| line.len() <= 80), "{help}");
+    let all = text(&["help", "commands"]);
+    let names = help.lines().filter_map(|line| line.strip_prefix("  kelson ")?.split(' ').next());
+    for name in names.filter(|name| *name != "help") {
+        assert_eq!(all.matches(&format!("  kelson {name} ")).count(), 1, "{name}");
     }
 }
 
@@ -204,4 +233,27 @@ fn the_service_manager_hears_when_the_member_serves() {
     let mut buffer = [0; 64];
     let len = manager.recv(&mut buffer).expect("a message");
     assert_eq!(&buffer[..len], b"READY=1");
+}
+
+#[test]
+fn the_unit_restarts_a_member_unless_it_needs_an_operator() {
+    let unit = include_str!("../../dist/etcd.service");
+    let stays_down = unit.lines().find_map(|line| line.strip_prefix("RestartPreventExitStatus="));
+    let stays_down: i32 = stays_down.expect("a code").parse().expect("a number");
+    let directory = tempfile::tempdir().expect("a directory");
+    let socket = directory.path().join("notify");
+    let _manager = std::os::unix::net::UnixDatagram::bind(&socket).expect("a socket");
+    let mut server = process::start_with(&[], &[("NOTIFY_SOCKET", socket.to_str().expect("text"))]);
+    let mut second = process::command();
+    second.arg("--data-dir").arg(&server.data_dir).env("NOTIFY_SOCKET", &socket).args([
+        "--listen-client-urls=http://127.0.0.1:0",
+        "--advertise-client-urls=http://127.0.0.1:1",
+        "--listen-peer-urls=http://127.0.0.1:0",
+    ]);
+    assert_eq!(second.output().expect("runs").status.code(), Some(1), "the lock may pass");
+
+    // After a restart, this member would serve an empty store.
+    let moved = server.data_dir.with_extension("moved");
+    std::fs::rename(&server.data_dir, moved).expect("moved");
+    assert_eq!(server.wait_end().code(), Some(stays_down), "{}", server.log());
 }

@@ -8,7 +8,7 @@ use kelson_config::version::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 
 use super::args::command;
 use super::print::out;
-use super::{BAD_ARGUMENTS, Failure, Invocation, SHORT_COMMANDS};
+use super::{BAD_ARGUMENTS, Failure, Invocation};
 use crate::tools::completion;
 
 pub(super) fn commands() -> [Command; 4] {
@@ -41,15 +41,10 @@ pub(super) fn completion(
     whole: Command,
 ) -> Result<(), Failure> {
     let shell = completion::shell("etcdctl", &invocation.texts()?).map_err(Failure::error)?;
-    let (name, whole) = match name.split_once(' ') {
-        None => (name, whole),
-        // For `kelson ctl`, the script completes `kelson` with `ctl` and the short commands.
-        Some((binary, word)) => {
-            let short =
-                whole.get_subcommands().filter(|sub| SHORT_COMMANDS.contains(&sub.get_name()));
-            let root = Command::new(binary).args(whole.get_arguments().cloned());
-            (binary, root.subcommands(short.cloned()).subcommand(whole.clone().name(word)))
-        }
+    let (name, whole) = if name == "etcdctl" {
+        (name, whole)
+    } else {
+        ("kelson", whole.clone().name("kelson").subcommand(whole.name("ctl")))
     };
     out(&completion::script(shell, name, whole));
     Ok(())

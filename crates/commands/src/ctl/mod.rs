@@ -1,4 +1,4 @@
-//! The command line client: `etcdctl`, if the binary has this name, or `kelson ctl`. The most used
+//! The command line client: `etcdctl`, if the binary has this name, or `kelson ctl`. Its
 //! commands also work without `ctl`, as in `kelson put greeting hello`. Commands, flags, output and
 //! exit codes are those of etcdctl 3.7.
 //!
@@ -50,9 +50,8 @@ const BAD_FEATURE: u8 = 4;
 const INTERRUPTED: u8 = 5;
 const BAD_ARGUMENTS: u8 = 128;
 
-/// Commands that need no `ctl` before them. `snapshot`, `defrag` and others are missing, because
-/// they select a command of `tools`.
-const SHORT_COMMANDS: [&str; 18] = [
+/// Commands that need no `ctl` before them. [`is_request`] knows two more, whose names `tools` has too.
+const SHORT_COMMANDS: [&str; 22] = [
     "put",
     "get",
     "del",
@@ -71,6 +70,10 @@ const SHORT_COMMANDS: [&str; 18] = [
     "move-leader",
     "downgrade",
     "make-mirror",
+    "snapshot",
+    "options",
+    "completion",
+    "man",
 ];
 
 /// Threads for the requests. With two, one can renew a lease while the other one is blocked by a
@@ -159,9 +162,10 @@ pub fn run(binary: &str, arguments: &[OsString]) -> Option<ExitCode> {
     let first = arguments.first().and_then(|word| word.to_str());
     let (name, words) = match (name, first) {
         (Some("etcdctl"), _) => ("etcdctl", arguments),
+        (Some("etcdutl"), _) => return None,
         (_, Some("ctl")) => ("kelson ctl", &arguments[1..]),
         // All of the server's own arguments begin with a dash.
-        (_, Some(word)) if SHORT_COMMANDS.contains(&word) => ("kelson", arguments),
+        (_, Some(word)) if is_request(word, &arguments[1..]) => ("kelson", arguments),
         _ => return None,
     };
     let root = tree(name, false);
@@ -184,10 +188,22 @@ pub fn run(binary: &str, arguments: &[OsString]) -> Option<ExitCode> {
     })
 }
 
+/// Whether `kelson COMMAND REST` is for the client. With `--data-dir`, `defrag` and `check` are for files.
+fn is_request(command: &str, rest: &[OsString]) -> bool {
+    let mut words = rest.iter().map(|word| word.to_string_lossy());
+    let has_files = words.clone().any(|word| word.starts_with("--data-dir"));
+    match command {
+        "defrag" => !has_files,
+        "check" => !has_files && words.any(|word| word == "perf" || word == "datascale"),
+        _ => SHORT_COMMANDS.contains(&command),
+    }
+}
+
 /// The commands that need no `ctl` before them.
 pub fn short_commands() -> Vec<Command> {
     let all = tree("kelson", false);
-    SHORT_COMMANDS.iter().filter_map(|name| all.find_subcommand(name).cloned()).collect()
+    let names = SHORT_COMMANDS.into_iter().chain(["defrag"]);
+    names.filter_map(|name| all.find_subcommand(name).cloned()).collect()
 }
 
 /// Whether `tools` implements this command, because it only reads files.

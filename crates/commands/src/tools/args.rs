@@ -50,27 +50,8 @@ pub(super) fn parse(called_as: CalledAs, arguments: &[String]) -> Result<ArgMatc
             print::out(&error.to_string());
             ExitCode::SUCCESS
         }
-        _ => {
-            let code = refuse(called_as, name, &error);
-            if let (CalledAs::Kelson, Some(meant)) = (called_as, request(arguments)) {
-                eprintln!("For a running cluster, run 'kelson ctl {meant}'.");
-            }
-            code
-        }
+        _ => refuse(called_as, name, &error),
     })
-}
-
-/// The command of the client that begins with the same word as a tool, if the arguments fit it.
-fn request(arguments: &[String]) -> Option<String> {
-    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    match words[..] {
-        ["snapshot", "save", ..] | ["check", "perf" | "datascale", ..] => {
-            Some(words[..2].join(" "))
-        }
-        ["defrag", ..] => Some("defrag".to_owned()),
-        ["hashkv", ..] => Some("endpoint hashkv".to_owned()),
-        _ => None,
-    }
 }
 
 /// Prints an error about the command line and returns the exit code. Errors that scripts look for
@@ -154,6 +135,9 @@ pub(super) fn command(called_as: CalledAs, name: &'static str) -> Command {
     tool.subcommand(export()).subcommand(import()).subcommand(
         Command::new("check")
             .about("Verifies every file of a member and says what is wrong where.")
+            .after_help(
+                "'kelson check perf' and 'kelson check datascale' measure a running cluster.",
+            )
             .arg(text("data-dir", "default.etcd").help("the directory of the member")),
     )
 }

@@ -34,6 +34,9 @@ pub enum StartError {
     /// The data directory lacks entries that it has acknowledged.
     #[error("{}", outdated_text(*.0))]
     Outdated(u64),
+    /// The log contradicts that of the leader.
+    #[error("{}", diverged_text(*.0))]
+    Diverged(u64),
     /// The cluster has permanently removed this member.
     #[error("member {0:x} has been permanently removed from the cluster")]
     Removed(u64),
@@ -130,7 +133,7 @@ impl StartError {
             Fence::Emptied => Self::AlreadyBootstrapped(member),
             Fence::Reverted => Self::Outdated(member),
             // No loss of data, so `--auto-heal` leaves it to the operator.
-            Fence::Diverged => Self::Consensus(diverged_text(member).into()),
+            Fence::Diverged => Self::Diverged(member),
         }
     }
 

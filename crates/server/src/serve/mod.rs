@@ -68,6 +68,9 @@ pub enum ServeError {
     /// This member's keys differ from those of a majority, beside etcd or after a migration.
     #[error(transparent)]
     DiffersFromEtcd(#[from] DiffersFromEtcd),
+    /// `--data-dir` names another directory than at the start.
+    #[error(transparent)]
+    Displaced(OpenError),
     /// The defragmentation at startup failed.
     #[error("defragmentation at the start failed: {0}")]
     Defragment(String),
@@ -77,6 +80,20 @@ pub enum ServeError {
     /// A signal handler cannot be installed.
     #[error("cannot handle signals: {0}")]
     Signals(std::io::Error),
+}
+
+impl ServeError {
+    /// Whether another start would fail in the same way, or serve wrong data, until an operator has acted.
+    pub fn needs_operator(&self, auto_heal: bool) -> bool {
+        match self {
+            Self::Start(StartError::Removed(_) | StartError::Diverged(_))
+            | Self::Inconsistent(_)
+            | Self::DiffersFromEtcd(_)
+            | Self::Displaced(_) => true,
+            Self::Start(error) => error.is_data_loss() && !auto_heal,
+            _ => false,
+        }
+    }
 }
 
 /// If the cluster has to replace this member, logs the commands for that.
@@ -181,7 +198,7 @@ async fn until_displaced(node: &Node, config: &Config) -> ServeError {
             let path = Path::new(&config.data_dir).join("member");
             let source =
                 std::io::Error::other("it was moved, replaced or removed while this member ran");
-            return StartError::from(OpenError::Io { doing: "use", path, source }).into();
+            return ServeError::Displaced(OpenError::Io { doing: "use", path, source });
         }
     }
 }

@@ -92,6 +92,12 @@ fn a_reverted_member_stays_out_without_its_witness_until_it_rejoins() {
     cluster.kill(leader);
     cluster.spawn(victim);
     ends_with(&mut cluster, victim, "older copy");
+    // With this code, systemd does not start it again.
+    let socket = cluster.dir().join("notify");
+    cluster.members[victim].env.push(("NOTIFY_SOCKET", socket));
+    cluster.spawn(victim);
+    assert_eq!(cluster.wait_end(victim).code(), Some(78));
+    cluster.members[victim].env.pop();
 
     cluster.spawn(leader);
     ctl(&cluster, leader, "put later 1");

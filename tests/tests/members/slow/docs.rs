@@ -109,7 +109,7 @@ fn describe(command: &str) -> String {
 
 #[test]
 fn the_reference_has_all_commands() {
-    let overview = help("kelson");
+    let overview = help("kelson commands");
     let names =
         overview.lines().filter_map(|line| line.strip_prefix("  kelson ")?.split(' ').next());
     let names = names.filter(|name| name.starts_with(char::is_alphabetic));
