@@ -7,6 +7,7 @@ on:
     branches: [main]
   pull_request:
   workflow_dispatch:
+  workflow_call:
 
 permissions:
   contents: read
@@ -54,5 +55,5 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - name: Licenses, sources and duplicates; the oldest Rust; documentation without warnings
+      - name: Advisories, licenses, sources and duplicates; the oldest Rust; documentation without warnings
         run: cargo xtask release libraries

@@ -23,6 +23,7 @@
 //! - `faults`: the long runs of `jepsen`.
 //! - `tiers`: the three tiers of tests.
 //! - `release`: all files of a release, and their checks.
+//! - `publish`: pushes the image and the chart of a release to a registry.
 
 mod bench;
 mod binaries;
@@ -39,6 +40,7 @@ mod layers;
 mod member;
 mod mutants;
 mod peers;
+mod publish;
 mod release;
 mod restore;
 mod servers;
@@ -71,6 +73,8 @@ enum Command {
     Dist(dist::Request),
     /// Check this commit, and make the files of a release
     Release { steps: Vec<String> },
+    /// Push the image and the chart of a release, and try what the registry returns
+    Publish(publish::Args),
     /// Hours under faults, with all features, on the binary of the packages
     Faults {
         /// Those of `jepsen soak`, such as --hours 3 --members 5
@@ -163,6 +167,7 @@ fn run(command: Command) -> Result<(), String> {
         Command::Golden(args) => golden::run(args),
         Command::Dist(request) => dist::run(request),
         Command::Release { steps } => release::run(&steps),
+        Command::Publish(args) => publish::run(&args),
         Command::Faults { options } => faults::run(&options),
         Command::Guarantees(Check { check }) => guarantees::run(check),
         Command::Layers => layers::run(),

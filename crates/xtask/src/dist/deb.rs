@@ -52,8 +52,7 @@ fn files(release: &Release) -> Result<Vec<Entry<'_>>, String> {
     let [first, others @ ..] = BINARIES;
     let path = |name: &str| format!("usr/bin/{name}");
     files.push(Entry::file(&path(first), 0o755, release.binary.bytes.as_slice()));
-    let links = others.into_iter().chain(["kelson"]);
-    files.extend(links.map(|name| Entry::hard_link(&path(name), &path(first))));
+    files.extend(others.map(|name| Entry::hard_link(&path(name), &path(first))));
     Ok(with_parents(files))
 }
 

@@ -7,10 +7,11 @@ use super::{BINARIES, Release};
 use crate::peers::capture;
 
 /// One line on each binary, in the order of [`BINARIES`].
-const SUMMARIES: [&str; 3] = [
+const SUMMARIES: [&str; 4] = [
     "serve a replicated key-value store",
     "control a running etcd or Kelson",
     "work on snapshots and on the files of a stopped member",
+    "an etcd v3 server, with its client and tools",
 ];
 
 /// The pages, each with the name of its binary. A binary for another architecture prints its help
@@ -34,7 +35,6 @@ pub(super) fn pages(release: &Release) -> Result<Vec<(&'static str, String)>, St
         let version = &release.binary.kelson_version;
         pages.push((name, page(name, summary, &help, day, version)));
     }
-    pages.push(("kelson", ".so man1/etcd.1\n".to_string()));
     Ok(pages)
 }
 

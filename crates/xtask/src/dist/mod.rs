@@ -23,8 +23,8 @@ use self::authorities::Authorities;
 use crate::binaries::root;
 use crate::peers::capture;
 
-/// The names under which the binary is installed: it is the server and both of etcd's tools.
-const BINARIES: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
+/// The names under which the binary is installed: it is also etcd's server and both of its tools.
+const BINARIES: [&str; 4] = ["etcd", "etcdctl", "etcdutl", "kelson"];
 
 /// What all packages contain.
 struct Release {
@@ -66,7 +66,7 @@ impl Release {
 /// The arguments of the command: what to build, and from which binary.
 #[derive(clap::Args)]
 pub(crate) struct Request {
-    /// tar: etcd, etcdctl and etcdutl as static binaries. deb: a package for Debian and Ubuntu. image: a
+    /// tar: kelson, etcd, etcdctl and etcdutl as static binaries. deb: a package for Debian and Ubuntu. image: a
     /// container image. sbom: the crates that the binary consists of (CycloneDX)
     #[arg(value_parser = ARTIFACTS, default_values = ARTIFACTS)]
     artifacts: Vec<String>,

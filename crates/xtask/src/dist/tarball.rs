@@ -17,9 +17,11 @@ pub(super) fn archive(release: &Release) -> Result<Vec<u8>, String> {
     let path = |name: &str| format!("{folder}/{name}");
     let mut entries: Vec<_> =
         texts.into_iter().map(|(name, text)| Entry::file(&path(name), 0o644, text)).collect();
-    // Three whole files, because many scripts unpack only one of them. A link would fail there.
+    // etcd's names are whole files, because many scripts unpack only one of them. A link would fail there.
+    let [of_etcd @ .., own] = BINARIES;
     let binary = release.binary.bytes.as_slice();
-    entries.extend(BINARIES.map(|name| Entry::file(&path(name), 0o755, binary)));
+    entries.extend(of_etcd.map(|name| Entry::file(&path(name), 0o755, binary)));
+    entries.push(Entry::hard_link(&path(own), &path("etcd")));
     gzip(&tar("", &with_parents(entries), release.time)?)
 }
 
@@ -30,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_binary_can_be_unpacked_alone() {
+    fn the_binaries_of_etcd_can_be_unpacked_alone_and_kelson_with_them() {
         let release = Release::sample();
         let folder = tempfile::tempdir().expect("a temporary directory");
         let file = folder.path().join("etcd.tar.gz");
@@ -39,6 +41,9 @@ mod tests {
             let path = format!("etcd-v3.9.1-linux-amd64/{name}");
             let mut tar = Command::new("tar");
             tar.arg("-xzf").arg(&file).arg("-C").arg(folder.path()).arg(&path);
+            if name == "kelson" {
+                tar.arg("etcd-v3.9.1-linux-amd64/etcd");
+            }
             assert!(tar.status().expect("tar runs").success());
             let unpacked = std::fs::read(folder.path().join(path)).expect("a file");
             assert_eq!(unpacked, release.binary.bytes);

@@ -60,7 +60,7 @@ fn libraries() -> Result<(), String> {
         let install = ["install", "--locked", "--debug", "cargo-deny", "--version", DENY, "--root"];
         run_command(cargo().args(install).arg(&tools))?;
     }
-    let rules = ["--manifest-path=crates/cli/Cargo.toml", "check", "licenses", "sources", "bans"];
+    let rules = ["--manifest-path=crates/cli/Cargo.toml", "check"];
     run_command(Command::new(deny).args(rules).current_dir(root()))?;
     let oldest = env!("CARGO_PKG_RUST_VERSION");
     run_command(Command::new("rustup").args([

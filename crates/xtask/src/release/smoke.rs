@@ -50,7 +50,7 @@ pub(super) fn packages(folder: &Path) -> Result<(), String> {
         } else {
             (format!("'{binaries}'"), dir.join("data"))
         };
-        let [server, client] = ["etcd", "etcdctl"].map(|name| script(dir, name, &prefix));
+        let [server, client] = ["etcd", "kelson"].map(|name| script(dir, name, &prefix));
         serves(name, &server?, &client?, dir, data)?;
         tried += 1;
     }
