@@ -1,9 +1,8 @@
-# The third tier of CONTRIBUTING.md, each day and for each tag. It has parts, because a job ends after six hours.
+# The third tier of CONTRIBUTING.md, each day and for each release. It has parts, because a job ends after six hours.
 name: nightly
 
 on:
-  push:
-    tags: ["v*"]
+  workflow_call:
   schedule:
     - cron: "17 1 * * *"
   workflow_dispatch:

@@ -16,6 +16,9 @@ jobs:
   tests:
     uses: ./.github/workflows/tests.yml
 
+  nightly:
+    uses: ./.github/workflows/nightly.yml
+
   # The libraries of the binary are built without the right to publish.
   packages:
     runs-on: ubuntu-24.04
@@ -41,7 +44,7 @@ jobs:
             target/dist/SHA256SUMS
 
   publish:
-    needs: [tests, packages]
+    needs: [tests, nightly, packages]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:
