@@ -3,6 +3,7 @@
 
 use std::io::Write;
 
+use kelson_storage::etcd::SnapshotFile;
 use kelson_storage::{Position, Reader};
 use sha2::{Digest, Sha256};
 
@@ -29,7 +30,7 @@ pub(super) fn save(
     after: AfterBytes<'_>,
 ) -> Result<(Record, Notes), BackupError> {
     let (snapshot, hash, at) =
-        reader.snapshot_for_backup(&mut *after).map_err(BackupError::State)?;
+        SnapshotFile::hashed(reader, &mut *after).map_err(BackupError::State)?;
     let mut record = Record {
         time: now,
         revision: hash.hash_revision,

@@ -98,7 +98,7 @@ impl Rollback {
 
     /// etcd's description of the state at an entry, if the members have not changed since.
     fn describe_at(&self, index: u64) -> Option<RaftSnapshot> {
-        let (mut snapshot, (since, membership)) = self.reader.describe_for_etcd().ok()?;
+        let (mut snapshot, (since, membership)) = RaftSnapshot::of(&self.reader).ok()?;
         let at = self.log.id_at(index).unwrap_or(self.log.purged());
         let is_same = at.index == index && (since.index..=snapshot.metadata.index).contains(&index);
         snapshot.metadata.index = index;
@@ -170,7 +170,7 @@ impl Rollback {
         }
         self.window.renew(&self.reader, self.quota_flag, || {
             let (snapshot, membership, database) =
-                self.reader.raft_snapshot().map_err(|error| error.to_string())?;
+                RaftSnapshot::with_database(&self.reader).map_err(|error| error.to_string())?;
             let membership = codec::decode_membership(membership);
             match fits(&snapshot.metadata, &membership.map_err(|error| error.to_string())?) {
                 true => Ok((snapshot, database)),

@@ -10,15 +10,17 @@
 //! - `mvcc`: the state in memory: keys, leases and users, with the writer and the readers.
 //! - `open`: opens the state of a member.
 //! - `transfer`: sends the whole state to another member, and receives it.
+//! - `build`: builds a state from rows that come from outside the log.
+//! - `hooks`: what the crate for etcd's files needs beyond the API of a store.
 //! - `etcd`: reads and writes etcd's files, and computes etcd's hashes of them.
 //! - `repair`: replaces a damaged state by that of another member.
 //! - `offline`: the state of a stopped member, for tools.
-//! - `former_paths`: what has moved or has another name now, under its old one.
 
 mod backend;
 mod base;
+mod build;
 pub mod etcd;
-mod former_paths;
+pub mod hooks;
 mod mvcc;
 pub mod offline;
 mod open;
@@ -48,14 +50,13 @@ pub use base::types::{
     AuthRows, Changes, CompactionTicket, Fatal, FeedEvent, GrantedLease, LeaseRow, LogId, Outcome,
     Position, RecentRevisions, Reply, RevisionEvents, RevisionKey, Row, Rules, Sizes, Stats,
 };
-pub use etcd::hash::HashKv;
-pub use etcd::snapshot::{SnapshotFile, storage_version};
-pub use former_paths::*;
+pub use build::Imported;
 pub use mvcc::changed::PreviousRows;
 pub use mvcc::compact::RevisionPin;
 pub use mvcc::costs::put_memory;
 pub use mvcc::event_batches::{EventBatch, EventSelection, PinnedEvents};
 pub use mvcc::feed::Feed;
+pub use mvcc::hash::HashKv;
 pub use mvcc::journal::{LeaseTimes, TableChange, TableOp};
 pub use mvcc::listing::Listing;
 pub use mvcc::maintenance::StoreMaintenance;
@@ -88,28 +89,4 @@ pub fn fuzz_values(data: &[u8]) {
 #[doc(hidden)]
 pub fn fuzz_chunk(data: &[u8]) {
     transfer::fuzz(data);
-}
-
-/// Fuzz target: writes arbitrary bytes to `file` and reads them as an etcd database.
-#[doc(hidden)]
-pub fn fuzz_bolt(data: &[u8], file: &std::path::Path) {
-    etcd::fuzz_bolt(data, file);
-}
-
-/// Fuzz target: writes arbitrary bytes to a file in `dir` and reads it as etcd's write-ahead log.
-#[doc(hidden)]
-pub fn fuzz_wal(data: &[u8], dir: &std::path::Path) {
-    etcd::fuzz_wal(data, dir);
-}
-
-/// Fuzz target: decodes arbitrary bytes as a Raft snapshot of etcd, with its members.
-#[doc(hidden)]
-pub fn fuzz_snap(data: &[u8]) {
-    etcd::fuzz_snap(data);
-}
-
-/// Fuzz target: restores arbitrary bytes as a snapshot, in the empty directory `dir`.
-#[doc(hidden)]
-pub fn fuzz_restore(data: &[u8], dir: &std::path::Path) {
-    etcd::fuzz_restore(data, dir);
 }

@@ -9,7 +9,7 @@ use crate::backend::dir::DataDir;
 use crate::base::error::{ASK_CHECK, OpenError};
 use crate::base::options::Options;
 use crate::base::types::{Fatal, LogId};
-use crate::etcd::REVISION_MAX;
+use crate::build::REVISION_MAX;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::store::Store;
 use crate::open::{Depth, FoundState, Use};

@@ -14,7 +14,7 @@ use crate::backend::generation::{StateDir, make_current};
 use crate::backend::recover::{SET_ASIDE, unused_path};
 use crate::base::error::OpenError;
 use crate::base::options::Options;
-use crate::etcd::save_marker;
+use crate::mvcc::marker;
 use crate::transfer::{ReceivedState, StateReceiver, TransferError};
 
 const NEW: &str = "state.new";
@@ -77,7 +77,7 @@ pub fn install(
     etcd_marker: i64,
 ) -> Result<Option<PathBuf>, OpenError> {
     let draft = received.keep();
-    save_marker(&draft.state_dir.path, etcd_marker)?;
+    marker::save(&draft.state_dir.path, etcd_marker)?;
     make_current(&draft.state_dir, &draft.dir)?;
     place_fetched(dir)
 }

@@ -10,7 +10,7 @@ use kelson_api::Message;
 use kelson_api::command::Command;
 use kelson_api::command::command::Op;
 use kelson_api::mvccpb::KeyValue;
-use kelson_storage::etcd::{Database, EtcdFileError, ImportPlan, import};
+use kelson_storage::etcd::{Database, EtcdFileError, ImportPlan, SnapshotFile, import};
 use kelson_storage::log::{DurableIndex, DurableIndexPublisher};
 use kelson_storage::{DataDir, LogId, Options, Reader, Store};
 
@@ -115,7 +115,7 @@ impl Disk {
 
     /// The same state in a new directory, without the log that has led to it.
     pub(crate) fn transfer(&self, dir: PathBuf) -> Self {
-        let (snapshot, ..) = self.reader.snapshot_for_backup(|_| Ok(())).expect("a snapshot");
+        let (snapshot, ..) = SnapshotFile::hashed(&self.reader, |_| Ok(())).expect("a snapshot");
         let chunks = snapshot.chunks.collect::<Result<Vec<_>, _>>().expect("its content");
         let path = dir.with_extension("db");
         fs::write(&path, chunks.concat()).expect("writes");

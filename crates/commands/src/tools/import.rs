@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use kelson_raft::PreparedTakeover;
-use kelson_storage::etcd::Imported;
+use kelson_storage::Imported;
 
 use super::{ToolError, offline};
 

@@ -5,10 +5,10 @@ use std::time::Instant;
 
 use clap::ArgMatches;
 use kelson_report::text::quoted;
-use kelson_storage::etcd::{Database, Imported};
+use kelson_storage::etcd::Database;
 use kelson_storage::log::{LogOptions, verify};
 use kelson_storage::offline::{StoppedMember, open_stopped};
-use kelson_storage::{HashKv, OpenError, StoreMaintenance};
+use kelson_storage::{HashKv, Imported, OpenError, StoreMaintenance};
 use serde_json::Value;
 
 use super::ToolError;

@@ -199,7 +199,7 @@ async fn forward(link: &EtcdLink, commands: Commands) -> Result<Outcome, Status>
         let batch = decode_batch(commands.0)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         for command in &batch.commands {
-            match local.reader.etcd_entry(command) {
+            match RaftEntry::of(&local.reader, command) {
                 Ok(entry) => entries.push(entry),
                 Err(error) => local
                     .waiters

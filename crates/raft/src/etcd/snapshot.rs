@@ -9,8 +9,8 @@ use futures::StreamExt;
 use http::{Method, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use kelson_storage::etcd::{RaftSnapshot, ScratchFile};
-use kelson_storage::{LogId, Reader, ReceivedState, StoreMaintenance};
+use kelson_storage::etcd::{RaftSnapshot, ScratchFile, receive_database};
+use kelson_storage::{LogId, Reader, ReceivedState};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -65,7 +65,7 @@ pub(super) fn send_in_background(link: &Arc<EtcdLink>, term: u64, index: u64) {
 pub(super) async fn send(link: &EtcdLink, term: u64) -> Result<u64, Status> {
     let reader = link.local.reader.clone();
     let is_simulated = link.local.is_simulated;
-    let made = blocking(is_simulated, move || reader.raft_snapshot()).await;
+    let made = blocking(is_simulated, move || RaftSnapshot::with_database(&reader)).await;
     let (snapshot, membership, file) = made.map_err(failed)?.map_err(failed)?;
     if !fits(&snapshot.metadata, &codec::decode_membership(membership).map_err(failed)?) {
         return Err(Status::unavailable("a change of members is under way"));
@@ -123,7 +123,7 @@ pub(super) async fn receive(
     let (mut incoming, slot) = local.transfers.incoming.begin(vote).await?;
     tracing::info!(index, "receiving database snapshot");
     let receiving = async {
-        let mut file = StoreMaintenance::of(&local.reader).scratch_file().map_err(failed)?;
+        let mut file = ScratchFile::beside(&local.reader).map_err(failed)?;
         while let Some(bytes) = rest.rest(CHUNK_TIMEOUT).await.map_err(failed)? {
             let write = move |bytes: Bytes| file.write(&bytes).map(|()| file);
             file = blocking(local.is_simulated, || write(bytes))
@@ -187,8 +187,5 @@ fn convert(
         (Roster::of_snapshot(sent, &content).map_err(failed)?, applied)
     };
     let (plan, membership) = roster.plan(applied).map_err(failed)?;
-    Ok((
-        StoreMaintenance::of(reader).receive_database(&database, &plan, own).map_err(failed)?,
-        membership,
-    ))
+    Ok((receive_database(reader, &database, &plan, own).map_err(failed)?, membership))
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::etcd::{
     Database, EtcdFileError, EtcdVersion, HandedBack, NewClusterSpec, Note, QuotaNeed, QuotaRule,
-    RaftEntry, Takeover, finish_hand_back, prepare_hand_back,
+    RaftEntry, RaftSnapshot, Takeover, finish_hand_back, prepare_hand_back,
 };
 use kelson_storage::log::Log;
 use kelson_storage::offline::StoppedMember;
@@ -95,7 +95,7 @@ pub fn export_within(
 }
 
 fn check_quota(reader: &Reader, quota: QuotaRule, bytes: u64) -> Result<QuotaNeed, ExportError> {
-    let members_flag = match reader.note(Note::Quota) {
+    let members_flag = match Note::Quota.read(&reader) {
         Err(_) if quota != QuotaRule::default() => None,
         noted => noted?,
     };
@@ -273,7 +273,8 @@ fn promises(
              this member and run {command}"
         )));
     }
-    let (snapshot, membership, database) = reader.raft_snapshot().map_err(OpenError::from)?;
+    let (snapshot, membership, database) =
+        RaftSnapshot::with_database(&reader).map_err(OpenError::from)?;
     let membership = codec::decode_membership(membership).map_err(StartError::from)?;
     let is_moving = |moved: &Addresses| {
         counting(moved.clone(), reader)

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::etcd::{
-    Database, DigestCheck, EtcdFileError, ImportError, ImportPlan, ImportTarget, Imported, Release,
+    Database, DigestCheck, EtcdFileError, ImportError, ImportPlan, ImportTarget, Release,
     check_digest, import_restored,
 };
-use kelson_storage::{Identity, LogId, OpenError};
+use kelson_storage::{Identity, Imported, LogId, OpenError};
 
 use crate::core::codec;
 use crate::core::config::NodeConfig;

@@ -16,9 +16,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use kelson_storage::etcd::{
     ConfChangeKind, Database, DatabaseMetadata, EtcdEntry, EtcdLog, EtcdPayload, ImportPlan,
-    Imported, Release, Takeover, V2_KEYS_ADVICE, current_database, import, read_wal, v2_keys,
+    Release, Takeover, V2_KEYS_ADVICE, current_database, import, read_wal, v2_keys,
 };
-use kelson_storage::{Identity, LogId, log};
+use kelson_storage::{Identity, Imported, LogId, log};
 use parking_lot::Mutex;
 
 use crate::core::abort::abort;

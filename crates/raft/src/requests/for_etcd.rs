@@ -11,9 +11,9 @@ use crate::core::types::Commands;
 /// The content of the entry for a command.
 ///
 /// # Errors
-/// As [`Reader::etcd_entry`].
+/// As [`RaftEntry::of`].
 pub(crate) fn entry_of(reader: &Reader, command: &Command) -> Result<Commands, Error> {
-    let original = reader.etcd_entry(command)?;
+    let original = RaftEntry::of(reader, command)?;
     translated(RequestTranslator::default(), original).ok_or(Error::NotCapable)
 }
 

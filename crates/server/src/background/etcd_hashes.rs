@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use kelson_report::majority::Tally;
 pub use kelson_report::majority::{UNDECIDED, replacement};
-use kelson_storage::StoreMaintenance;
 use kelson_storage::etcd::Note;
 use parking_lot::Mutex;
 
@@ -234,16 +233,13 @@ fn named(app: &App, ids: &[u64]) -> String {
 
 async fn is_confirmed(app: &App, since: i64) -> bool {
     let reader = app.reader.clone();
-    let noted = tokio::task::spawn_blocking(move || reader.note(Note::Compared)).await;
+    let noted = tokio::task::spawn_blocking(move || Note::Compared.read(&reader)).await;
     matches!(noted, Ok(Ok(Some(index))) if index == since)
 }
 
 async fn confirm(app: &App, since: i64) {
     let reader = app.reader.clone();
-    let noted = tokio::task::spawn_blocking(move || {
-        StoreMaintenance::of(&reader).keep_note(Note::Compared, since)
-    })
-    .await;
+    let noted = tokio::task::spawn_blocking(move || Note::Compared.keep(&reader, since)).await;
     if let Ok(Err(error)) = noted {
         tracing::warn!(%error, "cannot record that the keys are confirmed; they are compared again");
     }

@@ -495,10 +495,7 @@ fn log_status_page(config: &Config) {
 async fn note_quota(app: &App, config: &Config) {
     let reader = app.reader.clone();
     let flag = config.quota_flag();
-    let noted = tokio::task::spawn_blocking(move || {
-        StoreMaintenance::of(&reader).keep_note(Note::Quota, flag)
-    })
-    .await;
+    let noted = tokio::task::spawn_blocking(move || Note::Quota.keep(&reader, flag)).await;
     if let Ok(Err(error)) = noted {
         tracing::warn!(%error, "cannot record the quota; give `kelson export` --quota-backend-bytes");
     }

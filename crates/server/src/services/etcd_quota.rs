@@ -3,7 +3,7 @@
 use kelson_api::peer::ReportRequest;
 use kelson_api::peer::side_client::SideClient;
 use kelson_config::limits::DEFAULT_QUOTA_BYTES;
-use kelson_storage::etcd::{Note, QuotaNeed, QuotaRule};
+use kelson_storage::etcd::{Note, QuotaNeed, QuotaRule, SnapshotFile};
 use tonic::Status;
 
 use crate::app::App;
@@ -17,7 +17,7 @@ pub(super) async fn check(app: &App, member: u64, rule: QuotaRule) -> Result<Quo
     let members_flag = flag_of(app, member).await;
     let reader = app.reader.clone();
     let measured =
-        tokio::task::spawn_blocking(move || reader.snapshot().map(|file| file.total_bytes));
+        tokio::task::spawn_blocking(move || SnapshotFile::of(&reader).map(|file| file.total_bytes));
     let bytes = measured.await.ok().and_then(Result::ok).ok_or(kelson_api::Error::Stopped)?;
     rule.check(members_flag, bytes).map_err(|over| Status::failed_precondition(over.to_string()))
 }
@@ -26,7 +26,7 @@ pub(super) async fn check(app: &App, member: u64, rule: QuotaRule) -> Result<Quo
 async fn flag_of(app: &App, member: u64) -> Option<i64> {
     if member == app.node.status().member_id {
         let reader = app.reader.clone();
-        return tokio::task::spawn_blocking(move || reader.note(Note::Quota)).await.ok()?.ok()?;
+        return tokio::task::spawn_blocking(move || Note::Quota.read(&reader)).await.ok()?.ok()?;
     }
     let mut client = SideClient::new(app.node.peer_channel(member));
     let asked = client.state(ReportRequest::default());

@@ -13,6 +13,7 @@ use kelson_api::etcdserverpb::{
 };
 use kelson_config::version::ETCD_VERSION;
 use kelson_storage::StoreMaintenance;
+use kelson_storage::etcd::database_hash;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
@@ -33,7 +34,7 @@ impl MaintenanceService {
     }
 
     fn storage_version(&self) -> String {
-        kelson_storage::storage_version(self.app.reader.cluster_version().as_deref())
+        kelson_storage::etcd::storage_version(self.app.reader.cluster_version().as_deref())
     }
 }
 
@@ -148,7 +149,7 @@ impl Maintenance for MaintenanceService {
         caller.require_admin().await?;
         let reader = self.app.reader.clone();
         let duration = self.app.metrics.mvcc_hash_duration.clone();
-        let work = move || duration.observe_closure_duration(|| reader.hash());
+        let work = move || duration.observe_closure_duration(|| database_hash(&reader));
         let hash = self.blocking.run(work).await?.map_err(|error| {
             tracing::error!(%error, "hashing the store failed");
             Status::unknown(error.to_string())

@@ -8,6 +8,7 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::SnapshotResponse;
+use kelson_storage::etcd::SnapshotFile;
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
@@ -38,7 +39,7 @@ pub(super) async fn start(
     let timer = caller.app.metrics.disk_backend_snapshot_duration.start_timer();
     let reader = caller.app.reader.clone();
     let revision = caller.app.reader.revision();
-    let file = blocking.run(move || reader.snapshot()).await?.map_err(failure)?;
+    let file = blocking.run(move || SnapshotFile::of(&reader)).await?.map_err(failure)?;
     tracing::info!("total-bytes" = file.total_bytes, "sending database snapshot to client");
     let mut notes = caller.call.notes();
     notes.response = Some(reservation);

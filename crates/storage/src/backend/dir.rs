@@ -24,11 +24,11 @@ const MAGIC: &str = "kelson member";
 const FORMAT: u32 = 1;
 
 /// The contents of `snap/db`.
-pub(crate) const PLACEHOLDER: &[u8] =
+pub const PLACEHOLDER: &[u8] =
     b"This is no database and no backup: the member runs Kelson. Use `etcdctl snapshot save`.\n";
 
 /// A file in the directory of etcd's log. etcd takes it for a sign of a log, and fails if it finds no other.
-pub(crate) const NOTE_FILE: &str = "taken-over-by-kelson.wal";
+pub const NOTE_FILE: &str = "taken-over-by-kelson.wal";
 
 /// How long to wait for another process to release the lock. A forked child also holds the lock
 /// until it runs its own program.
@@ -180,7 +180,7 @@ impl DataDir {
     }
 
     /// Replaces the UUID of a directory that has no log yet.
-    pub(crate) fn set_storage_uuid(&mut self, storage_uuid: [u8; 16]) -> Result<(), OpenError> {
+    pub fn set_storage_uuid(&mut self, storage_uuid: [u8; 16]) -> Result<(), OpenError> {
         write_identity(&self.member_dir, storage_uuid, self.identity())?;
         self.storage_uuid = storage_uuid;
         Ok(())
@@ -203,7 +203,7 @@ impl DataDir {
     }
 
     /// Directory of the state.
-    pub(crate) fn state_dir(&self) -> PathBuf {
+    pub fn state_dir(&self) -> PathBuf {
         self.member_dir.join("state")
     }
 
@@ -241,7 +241,7 @@ impl DataDir {
 }
 
 /// The UUID of a directory whose lock the caller holds.
-pub(crate) fn storage_uuid_in(member_dir: &Path) -> Result<[u8; 16], OpenError> {
+pub fn storage_uuid_in(member_dir: &Path) -> Result<[u8; 16], OpenError> {
     let path = identity_path(member_dir);
     let text = fs::read_to_string(&path).map_err(|e| OpenError::unread("read", &path, e))?;
     Ok(parse(&path, &text)?.0)
@@ -277,7 +277,7 @@ fn is_absent(error: &io::Error) -> bool {
 }
 
 /// Whether the path exists. Fails if the system cannot tell.
-pub(crate) fn is_there(path: &Path) -> Result<bool, OpenError> {
+pub fn is_there(path: &Path) -> Result<bool, OpenError> {
     match path.try_exists() {
         Err(error) if is_absent(&error) => Ok(false),
         is_there => is_there.map_err(|error| OpenError::unread("look for", path, error)),
@@ -285,7 +285,7 @@ pub(crate) fn is_there(path: &Path) -> Result<bool, OpenError> {
 }
 
 /// Names of the entries in a directory that are not foreign. Empty if the directory does not exist.
-pub(crate) fn names(path: &Path) -> Result<Vec<String>, OpenError> {
+pub fn names(path: &Path) -> Result<Vec<String>, OpenError> {
     let failed = |error| OpenError::unread("list", path, error);
     let entries = match fs::read_dir(path) {
         Err(error) if is_absent(&error) => return Ok(Vec::new()),
@@ -300,7 +300,7 @@ pub(crate) fn names(path: &Path) -> Result<Vec<String>, OpenError> {
 /// Creates a directory with mode 0700 if it is missing, and makes its name durable. The parent is
 /// synced even if the directory exists, because the process that created it may have ended before
 /// it did so.
-pub(crate) fn make_dir(path: &Path) -> Result<(), OpenError> {
+pub fn make_dir(path: &Path) -> Result<(), OpenError> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let parent = parent.unwrap_or(Path::new("."));
     let is_new = !is_there(path)?;
@@ -320,13 +320,13 @@ pub(crate) fn make_dir(path: &Path) -> Result<(), OpenError> {
 }
 
 /// Makes earlier file creations, renames and removals in a directory durable.
-pub(crate) fn sync_dir(path: &Path) -> Result<(), OpenError> {
+pub fn sync_dir(path: &Path) -> Result<(), OpenError> {
     let synced = File::open(path).and_then(|dir| dir.sync_all());
     synced.map_err(|error| OpenError::io("sync directory", path, error))
 }
 
 /// Replaces a file atomically: after a crash it has either the old or the new bytes.
-pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), OpenError> {
+pub fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), OpenError> {
     let draft = path.with_extension("tmp");
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
@@ -356,7 +356,7 @@ fn move_log_into_place(member_dir: &Path) -> Result<(), OpenError> {
 
 /// Whether Kelson has a member here, and etcd's log does not show that etcd has run since. A start asks
 /// more: see `etcd::EtcdFiles`.
-pub(crate) fn has_current_member(member_dir: &Path) -> Result<bool, OpenError> {
+pub fn has_current_member(member_dir: &Path) -> Result<bool, OpenError> {
     if !is_there(&identity_path(member_dir))? {
         return Ok(false);
     }
@@ -380,7 +380,7 @@ fn refuse_etcd(member_dir: &Path) -> Result<(), OpenError> {
 }
 
 /// Whether `snap/db` is the placeholder, on which no etcd has run.
-pub(crate) fn has_placeholder(member_dir: &Path) -> Result<bool, OpenError> {
+pub fn has_placeholder(member_dir: &Path) -> Result<bool, OpenError> {
     let path = member_dir.join("snap/db");
     let has_length = fs::metadata(&path).map(|file| file.len() == PLACEHOLDER.len() as u64);
     match has_length.and_then(|has_length| Ok(has_length && fs::read(&path)? == PLACEHOLDER)) {
@@ -389,11 +389,13 @@ pub(crate) fn has_placeholder(member_dir: &Path) -> Result<bool, OpenError> {
     }
 }
 
-pub(crate) fn has_etcd_snap(member_dir: &Path) -> Result<bool, OpenError> {
+/// Whether `snap` exists, and has no placeholder.
+pub fn has_etcd_snap(member_dir: &Path) -> Result<bool, OpenError> {
     Ok(!has_placeholder(member_dir)? && is_there(&member_dir.join("snap"))?)
 }
 
-pub(crate) fn has_etcd_log(wal_dir: &Path) -> Result<bool, OpenError> {
+/// Whether a directory has a file of etcd's log.
+pub fn has_etcd_log(wal_dir: &Path) -> Result<bool, OpenError> {
     Ok(names(wal_dir)?.iter().any(|name| {
         let stem = name.strip_suffix(".wal").and_then(|stem| stem.split_once('-'));
         let is_number =

@@ -122,7 +122,7 @@ pub(crate) fn left_by_copies(base: &DiskSpace) -> u64 {
 }
 
 /// Whether a copy of the state in `dir` may do another step.
-pub(crate) fn has_room_to_copy(dir: &Path) -> bool {
+pub fn has_room_to_copy(dir: &Path) -> bool {
     DiskSpace::of(dir).is_none_or(|space| space.free_bytes >= left_by_copies(&space))
 }
 

@@ -10,7 +10,7 @@ use super::dir::{is_there, make_dir, sync_dir};
 use crate::base::error::OpenError;
 
 /// Whether a directory is a mount point or a link, which a rename would leave behind or replace.
-pub(crate) fn is_fixed(path: &Path) -> Result<bool, OpenError> {
+pub fn is_fixed(path: &Path) -> Result<bool, OpenError> {
     let unread = |error| OpenError::unread("read", path, error);
     let found = match fs::symlink_metadata(path) {
         Err(error)
@@ -38,7 +38,7 @@ fn begins_a_device(path: &Path, found: &fs::Metadata) -> io::Result<bool> {
 }
 
 /// Returns false if the file system cannot exchange directories.
-pub(crate) fn exchange(one: &Path, other: &Path) -> Result<bool, OpenError> {
+pub fn exchange(one: &Path, other: &Path) -> Result<bool, OpenError> {
     use rustix::io::Errno;
     match renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE) {
         Ok(()) => Ok(true),

@@ -73,7 +73,7 @@ pub(crate) enum Malformed {
 }
 
 /// etcd's encoding of a revision: main, an underscore, sub, and a final `t` for a tombstone.
-pub(crate) fn revision_bytes(key: RevisionKey, tombstone: bool) -> Vec<u8> {
+pub fn revision_bytes(key: RevisionKey, tombstone: bool) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(REVISION_LEN + 1);
     push_revision(&mut bytes, key, tombstone);
     bytes
@@ -89,7 +89,7 @@ fn push_revision(out: &mut Vec<u8>, key: RevisionKey, tombstone: bool) {
 }
 
 /// Decodes the result of `revision_bytes`.
-pub(crate) fn parse_revision(bytes: &[u8]) -> Option<(RevisionKey, bool)> {
+pub fn parse_revision(bytes: &[u8]) -> Option<(RevisionKey, bool)> {
     let tombstone = match bytes.len() {
         REVISION_LEN => false,
         len if len == REVISION_LEN + 1 && bytes[REVISION_LEN] == b't' => true,
@@ -321,7 +321,7 @@ pub(crate) fn encode_tables(tables: &Tables) -> Vec<Pair> {
 /// A checksum over all rows on disk that does not depend on their order. It is flushed together
 /// with the rows, so the next start notices if a leaf of the tree is missing or outdated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Tally {
+pub struct Tally {
     pub(crate) rows: u64,
     sum: u64,
 }
@@ -357,26 +357,39 @@ fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
 
 /// The contents of all tables except the rows.
 #[derive(Default, Debug)]
-pub(crate) struct Tables {
-    pub(crate) applied: LogId,
-    pub(crate) membership: Option<(LogId, Bytes)>,
-    pub(crate) leases: Vec<LeaseRow>,
-    pub(crate) alarms: Vec<AlarmMember>,
-    pub(crate) members: Vec<Member>,
-    pub(crate) removed: Vec<u64>,
-    pub(crate) uuids: Vec<(u64, Bytes)>,
-    pub(crate) auth: AuthRows,
-    pub(crate) cluster_version: Option<String>,
-    pub(crate) scheduled_compaction: Option<i64>,
-    pub(crate) finished_compaction: Option<i64>,
-    pub(crate) schema: Option<u32>,
-    pub(crate) tally: Tally,
+pub struct Tables {
+    /// The last applied entry.
+    pub applied: LogId,
+    /// The Raft membership, and its entry.
+    pub membership: Option<(LogId, Bytes)>,
+    /// The leases, without their keys.
+    pub leases: Vec<LeaseRow>,
+    /// The active alarms.
+    pub alarms: Vec<AlarmMember>,
+    /// The members, as clients see them.
+    pub members: Vec<Member>,
+    /// The ids of removed members.
+    pub removed: Vec<u64>,
+    /// The id of each member's data directory, and the marks.
+    pub uuids: Vec<(u64, Bytes)>,
+    /// Users and roles.
+    pub auth: AuthRows,
+    /// `None` until the members have agreed on one.
+    pub cluster_version: Option<String>,
+    /// The revision of the last compaction that has begun.
+    pub scheduled_compaction: Option<i64>,
+    /// The revision of the last compaction that has ended.
+    pub finished_compaction: Option<i64>,
+    /// The version of the format.
+    pub schema: Option<u32>,
+    /// The number and the checksum of the rows.
+    pub tally: Tally,
     /// `None` in a state with format version 1.
-    pub(crate) chain: Option<HashChain>,
+    pub chain: Option<HashChain>,
     /// Position at which the state was last received from another member; (0, 0) = never.
-    pub(crate) installed: LogId,
+    pub installed: LogId,
     /// Length of the rows that format version 3 has left in the tree, but that belong in value files.
-    pub(crate) long_bytes: u64,
+    pub long_bytes: u64,
 }
 
 impl Tables {
@@ -530,12 +543,13 @@ struct StoredLease {
 }
 
 /// Encodes a lease in etcd's format.
-pub(crate) fn encode_lease(row: &LeaseRow) -> Vec<u8> {
+pub fn encode_lease(row: &LeaseRow) -> Vec<u8> {
     let LeaseRow { id, ttl, remaining_ttl } = *row;
     StoredLease { id, ttl, remaining_ttl }.encode_to_vec()
 }
 
-pub(crate) fn decode_lease(id: i64, payload: &[u8]) -> Result<LeaseRow, Malformed> {
+/// The reverse of [`encode_lease`].
+pub fn decode_lease(id: i64, payload: &[u8]) -> Result<LeaseRow, Malformed> {
     let stored = StoredLease::decode(payload).map_err(|_| Malformed::Value)?;
     if stored.id != id {
         return Err(Malformed::Value);

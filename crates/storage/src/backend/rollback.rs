@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use crate::base::error::OpenError;
 
 /// The file in `member` with the [`WindowRecord`].
-pub(crate) const RECORD_FILE: &str = "rollback-window";
+pub const RECORD_FILE: &str = "rollback-window";
 /// Kelson's log while `wal` is etcd's, which would delete other files there.
-pub(crate) const KELSON_LOG_DIR: &str = "wal.kelson";
+pub const KELSON_LOG_DIR: &str = "wal.kelson";
 /// Each record that Kelson writes to etcd's log begins with this field, which etcd ignores.
-pub(crate) const KELSON_FIELD: [u8; 3] = [0xc0, 0x3e, 0x01];
+pub const KELSON_FIELD: [u8; 3] = [0xc0, 0x3e, 0x01];
 
 const FRAME_BYTES: usize = 8;
 /// A frame, and enough of its record to tell who has written it.
@@ -26,20 +26,20 @@ const ADVICE: &str = "put the missing files back; or, only if etcd has not run h
 
 /// What a member keeps about its rollback window.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct WindowRecord {
+pub struct WindowRecord {
     /// The last entry of etcd's log at the takeover.
-    pub(crate) opened_at: u64,
+    pub opened_at: u64,
     /// The time of the takeover, for people. Unit: milliseconds since 1970.
-    pub(crate) etcd_seen_ms: u64,
+    pub etcd_seen_ms: u64,
     /// The inode of `member`. A copy of the directory has another, and does not own a log outside.
-    pub(crate) inode: u64,
+    pub inode: u64,
     /// The directory of etcd's log, relative to `member` unless it comes from `--wal-dir`.
-    pub(crate) log_dir: PathBuf,
+    pub log_dir: PathBuf,
 }
 
 impl WindowRecord {
     /// `None` if the file is missing or damaged. That proves nothing about the window.
-    pub(crate) fn read(member_dir: &Path) -> Result<Option<Self>, OpenError> {
+    pub fn read(member_dir: &Path) -> Result<Option<Self>, OpenError> {
         let path = member_dir.join(RECORD_FILE);
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -60,7 +60,8 @@ impl WindowRecord {
         })
     }
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    /// The bytes of its file.
+    pub fn encode(&self) -> Vec<u8> {
         let Self { opened_at, etcd_seen_ms, inode, log_dir } = self;
         let numbers =
             format!("opened-at {opened_at}\netcd-seen-ms {etcd_seen_ms}\ninode {inode}\nlog ");
@@ -77,14 +78,14 @@ pub fn log_dir(member_dir: &Path) -> PathBuf {
 }
 
 /// The sequence number and the index in the name of a file of etcd's log.
-pub(crate) fn parse_log_name(name: &str) -> Option<(u64, u64)> {
+pub fn parse_log_name(name: &str) -> Option<(u64, u64)> {
     let (sequence, index) = name.strip_suffix(".wal")?.split_once('-')?;
     Some((u64::from_str_radix(sequence, 16).ok()?, u64::from_str_radix(index, 16).ok()?))
 }
 
 /// Whether etcd has promised anything that Kelson's files lack. Kelson begins a new file of etcd's log at each
 /// start, so any record of etcd in the last file is newer.
-pub(crate) fn has_etcd_written(log_dir: &Path) -> Result<bool, OpenError> {
+pub fn has_etcd_written(log_dir: &Path) -> Result<bool, OpenError> {
     search_last_file(log_dir, |file| {
         let mut input = BufReader::with_capacity(1 << 18, file);
         let mut head = [0; HEAD_BYTES];
@@ -105,7 +106,7 @@ pub(crate) fn has_etcd_written(log_dir: &Path) -> Result<bool, OpenError> {
 
 /// For a damaged log, whose records cannot be followed: fails if anything in its last file looks like a
 /// record of etcd.
-pub(crate) fn check_etcd_has_not_written(log_dir: &Path) -> Result<(), OpenError> {
+pub fn check_etcd_has_not_written(log_dir: &Path) -> Result<(), OpenError> {
     let search = |mut file: File| {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
@@ -118,7 +119,7 @@ pub(crate) fn check_etcd_has_not_written(log_dir: &Path) -> Result<(), OpenError
 }
 
 /// The refusal of a member whose files may be older than etcd's.
-pub(crate) fn unknown_writer(log_dir: &Path, why: &str) -> OpenError {
+pub fn unknown_writer(log_dir: &Path, why: &str) -> OpenError {
     let reason = format!("etcd's log cannot tell whether etcd has run: {why}");
     OpenError::Damaged { path: log_dir.to_owned(), reason, advice: ADVICE }
 }

@@ -111,11 +111,13 @@ fn remedy(error: &io::Error) -> &'static str {
 }
 
 impl OpenError {
-    pub(crate) fn io(doing: &'static str, path: &Path, source: io::Error) -> Self {
+    /// An [`OpenError::Io`].
+    pub fn io(doing: &'static str, path: &Path, source: io::Error) -> Self {
         Self::Io { doing, path: path.to_owned(), source }
     }
 
-    pub(crate) fn unread(doing: &'static str, path: &Path, source: io::Error) -> Self {
+    /// An [`OpenError::Unread`].
+    pub fn unread(doing: &'static str, path: &Path, source: io::Error) -> Self {
         Self::Unread { doing, path: path.to_owned(), source }
     }
 }

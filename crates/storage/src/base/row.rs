@@ -69,8 +69,8 @@ pub(crate) fn size(row: &[u8]) -> u32 {
 
 /// The fields of a row. Key and value are positions within the row.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct ParsedRow {
-    pub(crate) key: Range<usize>,
+pub struct ParsedRow {
+    pub key: Range<usize>,
     pub(crate) value: Range<usize>,
     pub(crate) create_revision: i64,
     pub(crate) mod_revision: i64,
@@ -184,7 +184,7 @@ pub(crate) fn leading_key(row: &[u8]) -> &[u8] {
 }
 
 /// Parses the fields of a row. `None` if the bytes are not a `KeyValue`.
-pub(crate) fn parse(row: &[u8]) -> Option<ParsedRow> {
+pub fn parse(row: &[u8]) -> Option<ParsedRow> {
     let mut parsed = ParsedRow::default();
     let mut rest = row;
     while let Some((&tag, after)) = rest.split_first() {
@@ -224,7 +224,7 @@ pub(crate) fn parsed_key_value(row: &SharedRow, parsed: ParsedRow) -> KeyValue {
 }
 
 /// The `KeyValue` of a row read from disk. `None` if the bytes are not a `KeyValue`.
-pub(crate) fn key_value_of(row: &Bytes) -> Option<KeyValue> {
+pub fn key_value_of(row: &Bytes) -> Option<KeyValue> {
     Some(slices(row, parse(row)?))
 }
 

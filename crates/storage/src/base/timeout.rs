@@ -30,7 +30,7 @@ impl StepTimer {
 
 /// A wait with a time limit.
 #[derive(Debug)]
-pub(crate) struct Timeout {
+pub struct Timeout {
     limit: Duration,
     waited: Duration,
     timer: StepTimer,
@@ -39,12 +39,12 @@ pub(crate) struct Timeout {
 impl Timeout {
     /// Starts to wait for at most `limit`. The caller checks once per `interval`, which must be
     /// much shorter.
-    pub(crate) fn new(limit: Duration, interval: Duration) -> Self {
+    pub fn new(limit: Duration, interval: Duration) -> Self {
         Self { limit, waited: Duration::ZERO, timer: StepTimer::new(interval, Instant::now()) }
     }
 
     /// Returns whether the time limit has passed.
-    pub(crate) fn is_over(&mut self) -> bool {
+    pub fn is_over(&mut self) -> bool {
         self.waited += self.timer.step(Instant::now());
         self.waited > self.limit
     }

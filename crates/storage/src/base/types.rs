@@ -272,7 +272,7 @@ pub(crate) enum MetaChange {
 
 /// The hash chain at one entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct HashChain {
+pub struct HashChain {
     /// Covers all entries after `since`.
     pub(crate) hash: u64,
     /// Index of the entry after which the chain began. It is 0, unless an older version without
@@ -363,17 +363,17 @@ pub struct Stats {
 pub(crate) const ETCD_MARK: u64 = 0;
 
 /// Nor has any this one. Its row has the revision at which the cluster was restored.
-pub(crate) const RESTORE_MARK: u64 = 1 << 63;
+pub const RESTORE_MARK: u64 = 1 << 63;
 
 /// Nor this one. Its row has the index of the last entry that has ended the rollback windows.
 pub(crate) const WINDOW_END_MARK: u64 = RESTORE_MARK + 1;
 
 /// That entry is a checkpoint of this lease, which cannot exist. So etcd and earlier versions pass it on
 /// unchanged, and ignore it.
-pub(crate) const WINDOW_END: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -1 };
+pub const WINDOW_END: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -1 };
 
 /// The row which says that an etcd may share the membership of this entry: it comes from etcd's files, a
 /// restore or a change in etcd's form.
-pub(crate) fn etcd_mark(membership: LogId) -> (u64, Bytes) {
+pub fn etcd_mark(membership: LogId) -> (u64, Bytes) {
     (ETCD_MARK, Bytes::copy_from_slice(&membership.index.to_be_bytes()))
 }

@@ -11,9 +11,8 @@ use sha2::Digest as _;
 use super::EtcdFileError;
 use super::metadata::DatabaseMetadata;
 use super::snapshot::{Buckets, FIRST_PAGE, PAGE, RowPages};
-use crate::backend::keys::Tables;
-use crate::base::row;
-use crate::base::types::{RevisionKey, Row};
+use crate::hooks::{Tables, parse_row};
+use crate::{RevisionKey, Row};
 
 /// A snapshot file that is being written.
 pub struct SnapshotWriter {
@@ -44,7 +43,7 @@ impl SnapshotWriter {
     /// # Errors
     /// The file cannot be written, or the row is not valid.
     pub fn add(&mut self, row: Row) -> Result<(), EtcdFileError> {
-        let reason = match row::parse(&row.kv) {
+        let reason = match parse_row(&row.kv) {
             _ if row.key <= self.last => Some("it is out of order"),
             None => Some("it is not a key-value record"),
             Some(_) => None,
@@ -117,7 +116,7 @@ mod tests {
 
     use super::super::database::{Compactions, Database, DigestCheck, check_digest};
     use super::*;
-    use crate::base::types::LeaseRow;
+    use crate::LeaseRow;
 
     fn row(main: i64, size: usize) -> Row {
         let kv = KeyValue {

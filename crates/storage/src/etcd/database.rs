@@ -13,12 +13,8 @@ use sha2::Digest as _;
 
 use super::EtcdFileError;
 use super::bolt::{Bolt, BucketLocation};
-use super::hash::{HashKv, append_row, is_hashed};
-use crate::backend::dir::has_current_member;
-use crate::backend::keys::parse_revision;
-use crate::base::row;
-use crate::base::timeout::Timeout;
-use crate::base::types::{LogId, RevisionKey, Row};
+use crate::hooks::{Timeout, append_row, has_current_member, is_hashed, parse_revision, parse_row};
+use crate::{HashKv, LogId, RevisionKey, Row};
 
 /// Length of the digest at the end of a snapshot file.
 const DIGEST_LEN: u64 = 32;
@@ -290,7 +286,7 @@ impl Database {
                     let (revision, tombstone) =
                         parsed.ok_or_else(|| self.invalid("key", key, "it is not a revision"))?;
                     let malformed = || self.invalid("key", key, "it is not a key-value record");
-                    let parsed = row::parse(value).ok_or_else(malformed)?;
+                    let parsed = parse_row(value).ok_or_else(malformed)?;
                     let key = &value[parsed.key];
                     status.revision = revision.main;
                     match tombstone {
@@ -370,7 +366,7 @@ impl Database {
                 return Ok(());
             }
             // The row written by `--bump-revision` counts as a row with an empty key, as in etcd.
-            let parsed = row::parse(row.kv).ok_or_else(|| self.bad_row(row.key))?;
+            let parsed = parse_row(row.kv).ok_or_else(|| self.bad_row(row.key))?;
             let key = &row.kv[parsed.key];
             if row.tombstone {
                 newest.remove(key);

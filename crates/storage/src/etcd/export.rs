@@ -13,12 +13,8 @@ use rustix::io::Errno;
 use super::hand_back::{HandedBack, write_member};
 use super::raft_snapshot::describe;
 use super::snapshot::{Buckets, SnapshotFile};
-use crate::backend::dir::{Identity, is_there, make_dir, sync_dir};
-use crate::backend::keys::Tables;
-use crate::base::error::OpenError;
-use crate::base::types::{Fatal, LogId};
-use crate::mvcc::reader::Reader;
-use crate::mvcc::view::StateView;
+use crate::hooks::{Tables, is_there, make_dir, sync_dir};
+use crate::{Fatal, Identity, LogId, OpenError, Reader};
 
 /// Name of the directory while it is built.
 pub const EXPORT_PART_DIR: &str = "export.part";
@@ -64,25 +60,23 @@ impl NewClusterSpec {
     }
 }
 
-impl Reader {
-    /// The database file for a member of a new etcd cluster, with everything applied so far.
-    /// Blocking.
-    ///
-    /// # Errors
-    /// The store was shut down.
-    fn exported(&self, new_cluster: &NewClusterSpec) -> Result<SnapshotFile, Fatal> {
-        let mut view = StateView::for_etcd(&self.state)?;
-        let (cluster, storage) = new_cluster.version.texts();
-        view.tables.applied = new_cluster.applied();
-        view.tables.members = new_cluster.members.clone();
-        view.tables.removed.clear();
-        view.tables.cluster_version = Some(cluster.to_owned());
-        let mut buckets = Buckets::new(&view.tables);
-        if let (None, Some(meta)) = (storage, buckets.0.get_mut("meta")) {
-            meta.remove(b"storageVersion".as_slice());
-        }
-        SnapshotFile::new(view, &buckets)
+/// The database file for a member of a new etcd cluster, with everything applied so far.
+/// Blocking.
+///
+/// # Errors
+/// The store was shut down.
+fn exported(reader: &Reader, new_cluster: &NewClusterSpec) -> Result<SnapshotFile, Fatal> {
+    let mut view = reader.view()?;
+    let (cluster, storage) = new_cluster.version.texts();
+    view.tables.applied = new_cluster.applied();
+    view.tables.members = new_cluster.members.clone();
+    view.tables.removed.clear();
+    view.tables.cluster_version = Some(cluster.to_owned());
+    let mut buckets = Buckets::new(&view.tables);
+    if let (None, Some(meta)) = (storage, buckets.0.get_mut("meta")) {
+        meta.remove(b"storageVersion".as_slice());
     }
+    SnapshotFile::new(view, &buckets)
 }
 
 /// Writes a data directory for etcd with everything that the reader sees. Removes what an
@@ -114,7 +108,7 @@ pub fn export_if<T, E: From<OpenError>>(
     if target.exists() && !is_free {
         return Err(OpenError::NotEmpty { path: target.to_owned() }.into());
     }
-    let database = reader.exported(new_cluster).map_err(OpenError::from)?;
+    let database = exported(reader, new_cluster).map_err(OpenError::from)?;
     let checked = check(database.total_bytes)?;
     make_dir(target)?;
     let part = target.join(EXPORT_PART_DIR);
@@ -172,9 +166,8 @@ fn write(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::options::Options;
-    use crate::open::open;
-    use crate::wal::DurableIndex;
+    use crate::log::DurableIndex;
+    use crate::{Options, open};
 
     #[test]
     fn a_leftover_is_replaced_unless_it_is_in_use() {

@@ -16,12 +16,9 @@ use super::bolt;
 use super::database::{Database, DigestCheck, check_digest};
 use super::import::{ImportPlan, import};
 use super::snapshot::file_of;
-use crate::backend::dir::DataDir;
-use crate::backend::keys::revision_bytes;
-use crate::base::options::Options;
-use crate::base::types::RevisionKey;
-use crate::open::open;
-use crate::wal::DurableIndex;
+use crate::hooks::revision_bytes;
+use crate::log::DurableIndex;
+use crate::{DataDir, Options, RevisionKey, open};
 
 /// Buckets that a file may have: those of etcd, and one unknown bucket.
 const BUCKETS: [&str; 11] = [
@@ -43,7 +40,7 @@ type BucketContents = BTreeMap<&'static str, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 /// Restores arbitrary bytes in `dir`, which must be empty and is emptied again. The first byte
 /// selects whether the others are used as a database file or as pairs for a valid one.
-pub(crate) fn restore(data: &[u8], dir: &Path) {
+pub fn restore(data: &[u8], dir: &Path) {
     let Some((&kind, rest)) = data.split_first() else { return };
     let mut file = match kind % 4 {
         0 => bolt::with_corrected_checksums(rest),

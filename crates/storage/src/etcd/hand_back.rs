@@ -18,11 +18,11 @@ use super::record::{HardState, Metadata, RaftEntry, RaftSnapshot, SnapshotMark};
 use super::snapshot::SnapshotFile;
 use super::target::{EXPORTED_FILE, gather_kept};
 use super::window::close_window;
-use crate::backend::dir::{Identity, has_etcd_log, is_there, make_dir, replace_file};
-use crate::backend::dir::{storage_uuid_in, sync_dir};
-use crate::backend::exchange::exchange;
-use crate::backend::rollback::KELSON_LOG_DIR;
-use crate::base::error::OpenError;
+use crate::hooks::{
+    KELSON_LOG_DIR, exchange, has_etcd_log, is_there, make_dir, replace_file, storage_uuid_in,
+    sync_dir,
+};
+use crate::{Identity, OpenError};
 
 /// Directory in `member` in which etcd's files are built.
 const PART_DIR: &str = "export.part";

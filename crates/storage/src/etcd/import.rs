@@ -2,39 +2,23 @@
 //! alarms, users, roles and compactions. The caller, the raft crate, provides the members and the
 //! position at which the log begins. The directory is not used until its owner gives it its final
 //! name.
-//!
-//! Each write is a checkpoint of the rows so far. So if an import is interrupted, the next one reads
-//! back what is there, and goes on behind the last row of it.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::Member;
 
-use super::database::{Database, FileRow};
+use super::EtcdFileError;
+use super::database::Database;
 use super::metadata::DatabaseMetadata;
-use super::{EtcdFileError, marker};
-use crate::backend::copy::DatabaseCopy;
-use crate::backend::dir::{DataDir, is_there, make_dir};
-use crate::backend::disk_space;
-use crate::backend::engine::{Backend, EngineError, Pair};
-use crate::backend::generation::{self, StateDir};
-use crate::backend::keys::{self, Tables, Tally};
-use crate::backend::recover::read_unfinished;
-use crate::backend::values;
-use crate::base::error::OpenError;
-use crate::base::options::Options;
-use crate::base::row;
-use crate::base::types::{HashChain, LogId, RESTORE_MARK, Row, etcd_mark};
-use crate::mvcc::index::IndexEntry;
-
-/// Limits, in pairs and bytes, of what is written and flushed together.
-const STEP_PAIRS: usize = 4096;
-const STEP_BYTES: usize = 4 << 20;
-
-/// Largest revision that is accepted. No store reaches it, and later increments cannot overflow.
-pub(crate) const REVISION_MAX: i64 = i64::MAX / 4;
+use crate::hooks::{
+    BuildError, RESTORE_MARK, REVISION_MAX, RowReceiver, StateBuilder, Tables, etcd_mark,
+    is_possible,
+};
+use crate::{
+    DataDir, Imported, LogId, OpenError, Reader, ReceivedState, Row, StoreMaintenance,
+    TransferError,
+};
 
 /// Why a state could not be filled. The source is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -45,20 +29,9 @@ pub enum ImportError {
     /// The target directory cannot be used.
     #[error(transparent)]
     Dir(#[from] OpenError),
-    /// The files of the target cannot be written.
-    #[error("cannot write the state in {}: {reason}", path.display())]
-    Write {
-        /// The directory.
-        path: PathBuf,
-        /// Why.
-        reason: String,
-    },
-    /// The free disk space of the target may not suffice for the state.
-    #[error("the disk that holds {} is too full", path.display())]
-    NoSpace {
-        /// The directory.
-        path: PathBuf,
-    },
+    /// The state cannot be written.
+    #[error(transparent)]
+    State(#[from] BuildError),
     /// The revision cannot be bumped by this much.
     #[error(
         "the revision {revision} cannot be raised by {by}: the result would be too high; choose a \
@@ -96,27 +69,6 @@ pub struct ImportPlan {
     /// How much to raise the revision above the newest one of the source. The source revisions are
     /// then compacted.
     pub raise: Option<u64>,
-}
-
-/// Statistics of an import.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Imported {
-    /// Number of rows.
-    pub rows: u64,
-    /// Size of the rows. Unit: bytes.
-    pub bytes: u64,
-    /// Estimated size of all rows of the source; 0 = not known yet. Unit: bytes.
-    pub total_bytes: u64,
-    /// How many of the rows were already there, from an import that was interrupted.
-    pub kept_rows: u64,
-    /// The store revision.
-    pub revision: i64,
-    /// The compaction revision; -1 = never compacted.
-    pub compacted: i64,
-    /// Number of leases.
-    pub leases: usize,
-    /// Number of users.
-    pub users: usize,
 }
 
 /// Fills the state, or goes on with a state that an interrupted import of the same source has left.
@@ -157,86 +109,75 @@ fn import_with(
     mark_of_revision: fn(i64) -> Option<(u64, Bytes)>,
 ) -> Result<Imported, ImportError> {
     let metadata = database.metadata()?;
-    let path = data_dir.state_dir();
-    make_dir(&path)?;
-    let cache_bytes = Options::new("").sled_cache_bytes;
-    let state_dir = StateDir { path, cache_bytes, claimed: Default::default() };
-    let dir = generation::first_generation(&state_dir);
-    let kept = KeptRows::read(&dir, cache_bytes, progress)?;
-    let open = || values::Database::open(&dir, cache_bytes);
-    let mut copy = DatabaseCopy::begin(open, cache_bytes).map_err(|error| failed(&dir, &error))?;
-    copy.count_existing(kept.done.bytes);
-    let mut state_import = StateImport {
-        dir: &dir,
-        copy,
-        applied: plan.applied,
-        kept,
-        waiting: Vec::new(),
-        waiting_bytes: 0,
-        tally: Tally::default(),
-        done: Imported { kept_rows: kept.done.rows, ..Imported::default() },
-        bump_marker_revision: 0,
-    };
-    let mut write_error = None;
-    let read = database.rows(|row| {
-        state_import.take(database, row, progress).map_err(|error| match error {
-            ImportError::File(error) => error,
-            error => {
-                write_error = Some(error);
-                EtcdFileError::Unanswerable("the target cannot be written")
-            }
-        })
-    });
-    if let Some(error) = write_error {
-        return Err(error);
-    }
-    read?;
-    if state_import.tally.rows < kept.tally.rows {
-        return Err(kept.misfit(&dir));
-    }
-    let mut done = state_import.done;
-    let mut tables =
-        tables(database.path(), metadata, plan, state_import.bump_marker_revision, &mut done)?;
-    tables.uuids.extend(mark_of_revision(done.revision));
-    for pair in keys::encode_tables(&tables) {
-        state_import.put(pair)?;
-    }
-    state_import.flush()?;
-    state_import.copy.close().map_err(|error| failed(&dir, &error))?;
-    generation::sync_tree(&dir).map_err(|error| failed(&dir, &error))?;
-    marker::save(&state_dir.path, state_import.bump_marker_revision)?;
-    generation::make_current(&state_dir, &dir)?;
-    progress(done);
-    Ok(done)
+    let mut builder = StateBuilder::begin(data_dir, plan.applied, progress)?;
+    let marker = each_row::<ImportError>(database, |row, passed| Ok(builder.add(row, passed)?))?;
+    let mut tables = tables(database.path(), metadata, plan, marker, &mut builder.done)?;
+    tables.uuids.extend(mark_of_revision(builder.done.revision));
+    Ok(builder.finish(&tables, marker)?)
 }
 
-/// Checks a row, and returns it as this store keeps it. `None` = the marker of `--bump-revision`.
-pub(super) fn pair_of(
+/// Makes a state of the database that a leading etcd has sent. The database names no data directories, so only
+/// that of `own` is taken from the present state. Blocking.
+///
+/// # Errors
+/// The database is damaged, or the state cannot be written.
+pub fn receive_database(
+    reader: &Reader,
     database: &Database,
-    row: &FileRow<'_>,
-) -> Result<Option<Pair>, EtcdFileError> {
-    if row.kv.is_empty() && !row.tombstone {
-        return Ok(None);
+    plan: &ImportPlan,
+    own: u64,
+) -> Result<ReceivedState, TransferError> {
+    let metadata = database.metadata()?;
+    let mut receiver = RowReceiver::begin(StoreMaintenance::of(reader))?;
+    let mut done = Imported::default();
+    let marker = each_row(database, |row, _| {
+        done.revision = row.key.main;
+        receiver.add(row)
+    })?;
+    let tables = tables(database.path(), metadata, plan, marker, &mut done);
+    let mut tables = tables.map_err(|error| TransferError::Storage(error.to_string()))?;
+    tables.uuids.extend(reader.storage_uuid(own).map(|uuid| (own, uuid)));
+    receiver.finish(&tables, marker, plan.applied, done.revision)
+}
+
+impl From<EtcdFileError> for TransferError {
+    fn from(error: EtcdFileError) -> Self {
+        Self::Storage(error.to_string())
     }
-    let parsed = row::parse(row.kv).filter(|parsed| {
-        let has_own_revision = row.tombstone || parsed.mod_revision == row.key.main;
-        // A key changes at most once per revision.
-        let possible = 0..=row.key.main;
-        let is_possible =
-            possible.contains(&parsed.create_revision) && possible.contains(&parsed.version);
-        let fits_index = (0..=IndexEntry::SUB_MAX).contains(&row.key.sub);
-        has_own_revision && is_possible && fits_index && !parsed.key.is_empty()
+}
+
+/// Checks each row, and gives it to `take` with the share of the file that has been read. Returns the revision of
+/// the marker of `--bump-revision`, which is no row; 0 = there is none.
+fn each_row<E: From<EtcdFileError>>(
+    database: &Database,
+    mut take: impl FnMut(&Row, f64) -> Result<(), E>,
+) -> Result<i64, E> {
+    let mut marker = 0;
+    let mut refusal = None;
+    let read = database.rows(|found| {
+        if found.kv.is_empty() && !found.tombstone {
+            marker = found.key.main;
+            return Ok(());
+        }
+        let kv = Bytes::copy_from_slice(found.kv);
+        let row = Row { key: found.key, tombstone: found.tombstone, kv };
+        if !is_possible(&row) {
+            return Err(database.bad_row(row.key));
+        }
+        take(&row, found.passed).map_err(|error| {
+            refusal = Some(error);
+            EtcdFileError::Unanswerable("the state cannot be written")
+        })
     });
-    if parsed.is_none() {
-        return Err(database.bad_row(row.key));
+    match refusal {
+        Some(error) => Err(error),
+        None => Ok(read.map(|()| marker)?),
     }
-    let kv = Bytes::copy_from_slice(row.kv);
-    Ok(Some(keys::encode_row(&Row { key: row.key, tombstone: row.tombstone, kv })))
 }
 
 /// Builds all tables. Adds the revision, the compaction and the counts of leases and users to
 /// `done`.
-pub(super) fn tables(
+fn tables(
     source: &Path,
     metadata: DatabaseMetadata,
     plan: &ImportPlan,
@@ -277,120 +218,4 @@ pub(super) fn tables(
         finished_compaction: metadata.compactions.finished,
         ..Tables::default()
     })
-}
-
-fn failed(path: &Path, cause: &dyn std::fmt::Display) -> ImportError {
-    ImportError::Write { path: path.to_owned(), reason: cause.to_string() }
-}
-
-/// The rows that an interrupted import has left: the first ones of the source.
-#[derive(Clone, Copy, Default)]
-struct KeptRows {
-    tally: Tally,
-    done: Imported,
-}
-
-impl KeptRows {
-    /// Reads and checks an unfinished state. If it is damaged, removes it, and the import starts over.
-    fn read(
-        dir: &Path,
-        cache_bytes: u64,
-        progress: &mut dyn FnMut(Imported),
-    ) -> Result<Self, ImportError> {
-        if !is_there(dir)? {
-            return Ok(Self::default());
-        }
-        let mut done = Imported::default();
-        let tally = read_unfinished(dir, cache_bytes, |advance| {
-            done.rows += advance.rows;
-            done.kept_rows += advance.rows;
-            done.bytes += advance.bytes;
-            done.revision = done.revision.max(advance.revision);
-            progress(done);
-        });
-        if let Some(tally) = tally.map_err(|error| failed(dir, &error))? {
-            return Ok(Self { tally, done });
-        }
-        fs::remove_dir_all(dir).map_err(|error| failed(dir, &error))?;
-        Ok(Self::default())
-    }
-
-    fn misfit(&self, dir: &Path) -> ImportError {
-        let rows = self.tally.rows;
-        failed(
-            dir,
-            &format!("the {rows} rows that an earlier attempt has left are not the source's"),
-        )
-    }
-}
-
-/// A state that is being filled.
-struct StateImport<'a, F> {
-    dir: &'a Path,
-    copy: DatabaseCopy<F>,
-    applied: LogId,
-    kept: KeptRows,
-    waiting: Vec<Pair>,
-    waiting_bytes: usize,
-    tally: Tally,
-    /// Rows and bytes so far, and the revision of the last row.
-    done: Imported,
-    /// Revision of the newest `--bump-revision` marker.
-    bump_marker_revision: i64,
-}
-
-impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> StateImport<'_, F> {
-    fn take(
-        &mut self,
-        database: &Database,
-        row: FileRow<'_>,
-        progress: &mut dyn FnMut(Imported),
-    ) -> Result<(), ImportError> {
-        let Some((key, value)) = pair_of(database, &row)? else {
-            self.bump_marker_revision = row.key.main;
-            return Ok(());
-        };
-        self.tally.add(&key, &value);
-        self.done.rows += 1;
-        self.done.bytes += row.kv.len() as u64;
-        self.done.revision = row.key.main;
-        if row.passed > 0.0 {
-            self.done.total_bytes = (self.done.bytes as f64 / row.passed) as u64;
-        }
-        if self.tally.rows <= self.kept.tally.rows {
-            if self.tally.rows == self.kept.tally.rows && self.tally != self.kept.tally {
-                return Err(self.kept.misfit(self.dir));
-            }
-            if self.tally.rows.is_multiple_of(STEP_PAIRS as u64) {
-                progress(self.kept.done);
-            }
-        } else if self.put((key, value))? {
-            progress(self.done);
-        }
-        Ok(())
-    }
-
-    /// Adds a pair. Returns whether this caused a write.
-    fn put(&mut self, pair: Pair) -> Result<bool, ImportError> {
-        self.waiting_bytes += pair.0.len() + pair.1.len();
-        self.waiting.push(pair);
-        let is_full = self.waiting.len() >= STEP_PAIRS || self.waiting_bytes >= STEP_BYTES;
-        if is_full {
-            self.flush()?;
-        }
-        Ok(is_full)
-    }
-
-    /// Writes what is waiting, with a checkpoint of all rows so far.
-    fn flush(&mut self) -> Result<(), ImportError> {
-        // The engine cannot recover from a full disk.
-        if disk_space::is_low(self.dir) {
-            return Err(ImportError::NoSpace { path: self.dir.to_owned() });
-        }
-        self.waiting_bytes = 0;
-        let mut pairs = std::mem::take(&mut self.waiting);
-        let chain = HashChain::beginning(self.applied.index);
-        pairs.extend(keys::encode_checkpoint(self.applied, chain, self.tally));
-        self.copy.put(pairs).map_err(|error| failed(self.dir, &error))
-    }
 }

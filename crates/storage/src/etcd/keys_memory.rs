@@ -6,10 +6,10 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use bytes::Bytes;
 
 use super::Database;
-use crate::base::row;
-use crate::mvcc::costs::{KEY_BYTES, put_memory};
-use crate::mvcc::index::history_memory;
-use crate::mvcc::lease::{KEY_SET_BYTES, LEASE_BYTES, key_memory};
+use crate::hooks::{
+    KEY_BYTES, KEY_SET_BYTES, LEASE_BYTES, history_memory, key_memory, key_value_of,
+};
+use crate::put_memory;
 
 /// About so many keys are looked at, so that the estimate fits beside an etcd with little memory to spare.
 const SAMPLE_KEYS: u64 = 50_000;
@@ -34,7 +34,7 @@ impl Database {
         let mut passed = 0.0;
         let walked = self.rows(|found| {
             passed = found.passed;
-            let Some(kv) = row::key_value_of(&Bytes::copy_from_slice(found.kv)) else {
+            let Some(kv) = key_value_of(&Bytes::copy_from_slice(found.kv)) else {
                 return Ok(());
             };
             let hash = hasher.hash_one(&kv.key);

@@ -8,9 +8,8 @@ use super::EtcdFileError;
 use super::database::{Compactions, Database, count};
 use super::names::{OF_USER_OR_ROLE, escape, in_fields};
 use super::record::ConfState;
-use crate::backend::keys::decode_lease;
-use crate::base::types::{AuthRows, LeaseRow, LogId};
-use crate::mvcc::apply::TTL_MAX;
+use crate::hooks::{TTL_MAX, decode_lease};
+use crate::{AuthRows, LeaseRow, LogId};
 
 /// Everything except the rows.
 #[derive(Clone, PartialEq, Debug, Default)]

@@ -26,10 +26,8 @@ mod database;
 mod export;
 mod fuzz;
 mod hand_back;
-pub(crate) mod hash;
 mod import;
 mod keys_memory;
-mod marker;
 mod metadata;
 mod names;
 mod notes;
@@ -40,7 +38,7 @@ mod raft_snapshot;
 mod record;
 mod release;
 mod requests;
-pub(crate) mod snapshot;
+mod snapshot;
 mod stand_in;
 mod takeover;
 mod target;
@@ -52,16 +50,15 @@ mod window;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::base::error::OpenError;
+use crate::OpenError;
 
 pub use compose::SnapshotWriter;
 pub use database::{Compactions, Database, DatabaseStatus, DigestCheck, check_digest};
 pub use export::{EXPORT_PART_DIR, EtcdVersion, NewClusterSpec, export, export_if};
-pub(crate) use fuzz::restore as fuzz_restore;
+#[doc(hidden)]
+pub use fuzz::restore as fuzz_restore;
 pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};
-pub(crate) use import::REVISION_MAX;
-pub use import::{ImportError, ImportPlan, Imported, import, import_restored};
-pub(crate) use marker::save as save_marker;
+pub use import::{ImportError, ImportPlan, import, import_restored, receive_database};
 pub use metadata::{DatabaseMetadata, parse_member};
 pub use notes::Note;
 pub use outside_log::OutsideLog;
@@ -71,11 +68,13 @@ pub use raft_snapshot::ScratchFile;
 pub use record::{CONF_CHANGE, ConfState, RaftEntry, RaftSnapshot, SnapshotMetadata};
 pub use release::Release;
 pub use requests::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator, TranslateError};
+pub use snapshot::{SnapshotFile, database_hash, storage_version};
 pub use takeover::Takeover;
 pub use target::{ImportTarget, is_etcd_dir};
 pub use v2_keys::{V2_KEYS_ADVICE, v2_keys, v2_keys_in};
 pub use v2_store::V2Cluster;
-pub(crate) use v2_store::fuzz as fuzz_snap;
+#[doc(hidden)]
+pub use v2_store::fuzz as fuzz_snap;
 pub use wal::{EtcdEntry, EtcdLog, read_wal};
 pub use window::{
     GivenUp, LogChange, RollbackWindow, WindowEnd, WindowFiles, close_window, current_database,
@@ -203,7 +202,8 @@ impl EtcdFileError {
 
 /// Fuzz target: reads arbitrary bytes as a database file. The second attempt puts a valid meta page
 /// in front, so that the code that reads the other pages is reached too.
-pub(crate) fn fuzz_bolt(data: &[u8], file: &Path) {
+#[doc(hidden)]
+pub fn fuzz_bolt(data: &[u8], file: &Path) {
     for bytes in [data.to_vec(), bolt::with_valid_meta(data)] {
         if std::fs::write(file, bytes).is_err() {
             return;
@@ -220,7 +220,8 @@ pub(crate) fn fuzz_bolt(data: &[u8], file: &Path) {
 /// Fuzz target: reads arbitrary bytes as a file of etcd's log. The second attempt adds record
 /// headers with correct checksums, and the third also wraps the bytes in entries, so that the
 /// decoders of records and entries are reached too.
-pub(crate) fn fuzz_wal(data: &[u8], dir: &Path) {
+#[doc(hidden)]
+pub fn fuzz_wal(data: &[u8], dir: &Path) {
     let file = dir.join("0000000000000000-0000000000000000.wal");
     for bytes in [data.to_vec(), wal::with_valid_checksums(data), wal::with_valid_entries(data)] {
         if std::fs::write(&file, bytes).is_err() {

@@ -4,10 +4,8 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
-use crate::backend::dir::replace_file;
-use crate::base::error::OpenError;
-use crate::mvcc::maintenance::StoreMaintenance;
-use crate::mvcc::reader::Reader;
+use crate::hooks::replace_file;
+use crate::{OpenError, Reader};
 
 /// What a number says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,15 +23,13 @@ impl Note {
             Self::Quota => "quota",
         }
     }
-}
 
-impl Reader {
     /// The number; `None` if it was never written, or is no number. Blocking.
     ///
     /// # Errors
     /// Its file cannot be read.
-    pub fn note(&self, note: Note) -> Result<Option<i64>, OpenError> {
-        let path = self.note_path(note);
+    pub fn read(self, reader: &Reader) -> Result<Option<i64>, OpenError> {
+        let path = self.path(reader);
         match fs::read(&path) {
             Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).trim().parse().ok()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -41,21 +37,18 @@ impl Reader {
         }
     }
 
-    fn note_path(&self, note: Note) -> PathBuf {
-        self.state.storage.state_dir.path.with_file_name(note.file())
-    }
-}
-
-impl StoreMaintenance {
     /// Writes the number, unless its file has it. Blocking.
     ///
     /// # Errors
     /// Its file cannot be written.
-    pub fn keep_note(&self, note: Note, number: i64) -> Result<(), OpenError> {
-        let reader = self.reader();
-        if reader.note(note).is_ok_and(|kept| kept == Some(number)) {
+    pub fn keep(self, reader: &Reader, number: i64) -> Result<(), OpenError> {
+        if self.read(reader).is_ok_and(|kept| kept == Some(number)) {
             return Ok(());
         }
-        replace_file(&reader.note_path(note), format!("{number}\n").as_bytes())
+        replace_file(&self.path(reader), format!("{number}\n").as_bytes())
+    }
+
+    fn path(self, reader: &Reader) -> PathBuf {
+        reader.state_dir().with_file_name(self.file())
     }
 }

@@ -10,9 +10,8 @@ use std::path::{Path, PathBuf};
 
 use super::target::unused;
 use super::wal::owner;
-use crate::backend::dir::{Identity, has_etcd_log, is_there, make_dir, names};
-use crate::backend::dir::{NOTE_FILE, replace_file, sync_dir};
-use crate::base::error::OpenError;
+use crate::hooks::{NOTE_FILE, has_etcd_log, is_there, make_dir, names, replace_file, sync_dir};
+use crate::{Identity, OpenError};
 
 const NOTE: &str = "This member runs Kelson, whose log is in the data directory.\n\
                     This file keeps etcd from starting here until it has a log again.\n";

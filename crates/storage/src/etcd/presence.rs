@@ -7,10 +7,11 @@ use super::database::{Database, has_digest};
 use super::outside_log::OutsideLog;
 use super::target::kept;
 use super::window::{WindowFiles, find_log};
-use crate::backend::dir::{Owner, has_etcd_log, has_etcd_snap, has_placeholder, is_there, names};
-use crate::backend::rollback::{KELSON_LOG_DIR, RECORD_FILE, WindowRecord};
-use crate::backend::rollback::{has_etcd_written, unknown_writer};
-use crate::base::error::OpenError;
+use crate::hooks::{
+    KELSON_LOG_DIR, RECORD_FILE, WindowRecord, has_etcd_log, has_etcd_snap, has_etcd_written,
+    has_placeholder, is_there, names, unknown_writer,
+};
+use crate::{OpenError, Owner};
 
 /// What a data directory has of etcd.
 pub enum EtcdFiles {

@@ -8,29 +8,21 @@ use std::path::{Path, PathBuf};
 use kelson_api::etcdserverpb::Member;
 use serde_json::{Value, json};
 
-use super::EtcdFileError;
 use super::database::Database;
-use super::import::{ImportPlan, Imported, pair_of, tables};
 use super::record::{ConfState, RaftSnapshot, SnapshotMetadata};
 use super::snapshot::{Buckets, SnapshotFile};
-use crate::backend::disk_space;
-use crate::backend::keys::{self, Tables, Tally};
-use crate::base::types::{Fatal, HashChain, LogId};
-use crate::mvcc::maintenance::StoreMaintenance;
-use crate::mvcc::reader::Reader;
-use crate::mvcc::view::StateView;
-use crate::transfer::{ReceivedState, TransferError};
+use crate::hooks::{Tables, has_room_to_copy};
+use crate::{Fatal, LogId, Reader, TransferError};
 
-impl Reader {
+impl RaftSnapshot {
     /// Everything applied so far, for a member of this cluster that runs etcd. Also returns the raft
     /// membership in it, so that the caller can check that it is the one of the members table.
     /// Blocking.
     ///
     /// # Errors
     /// The store was shut down, or cannot be read.
-    pub fn raft_snapshot(&self) -> Result<(RaftSnapshot, bytes::Bytes, SnapshotFile), Fatal> {
-        let mut view = StateView::for_etcd(&self.state)?;
-        view.rows.marker = super::marker::load(&self.state.storage.state_dir.path)?;
+    pub fn with_database(reader: &Reader) -> Result<(Self, bytes::Bytes, SnapshotFile), Fatal> {
+        let view = reader.view_with_marker()?;
         let tables = &view.tables;
         let mut buckets = Buckets::new(tables);
         let version = tables.cluster_version.as_deref().unwrap_or_default();
@@ -43,62 +35,13 @@ impl Reader {
         Ok((snapshot, membership, SnapshotFile::new(view, &buckets)?))
     }
 
-    /// As [`Self::raft_snapshot`] without the database, and with the entry of the membership. Blocking.
+    /// As [`Self::with_database`] without the database, and with the entry of the membership. Blocking.
     ///
     /// # Errors
     /// The store was shut down, or cannot be read.
-    pub fn describe_for_etcd(&self) -> Result<(RaftSnapshot, (LogId, bytes::Bytes)), Fatal> {
-        let tables = StateView::of(&self.state)?.tables;
+    pub fn of(reader: &Reader) -> Result<(Self, (LogId, bytes::Bytes)), Fatal> {
+        let tables = reader.tables()?;
         Ok((describe(&tables), tables.membership.unwrap_or_default()))
-    }
-}
-
-impl StoreMaintenance {
-    /// A file without a name on the disk of the state, for the database of an arriving snapshot.
-    ///
-    /// # Errors
-    /// It cannot be made.
-    pub fn scratch_file(&self) -> Result<ScratchFile, TransferError> {
-        let dir = self.state.storage.state_dir.path.clone();
-        let file = tempfile::tempfile_in(&dir).map_err(unusable)?;
-        Ok(ScratchFile { dir, file })
-    }
-
-    /// Makes a state of the database that a leading etcd has sent. The database names no data
-    /// directories, so only that of `own` is taken from the present state. Blocking.
-    ///
-    /// # Errors
-    /// The database is damaged, or the state cannot be written.
-    pub fn receive_database(
-        &self,
-        database: &Database,
-        plan: &ImportPlan,
-        own: u64,
-    ) -> Result<ReceivedState, TransferError> {
-        let metadata = database.metadata().map_err(unusable)?;
-        let mut receiver = self.receive()?;
-        let mut tally = Tally::default();
-        let mut done = Imported::default();
-        let mut marker = 0;
-        let mut written = Ok(());
-        let read = database.rows(|row| {
-            let Some(pair) = pair_of(database, &row)? else {
-                marker = row.key.main;
-                return Ok(());
-            };
-            tally.add(&pair.0, &pair.1);
-            done.revision = row.key.main;
-            written = receiver.put(pair);
-            written.clone().map_err(|_| EtcdFileError::Unanswerable("the state cannot be written"))
-        });
-        written.and(read.map_err(unusable))?;
-        let tables = tables(database.path(), metadata, plan, marker, &mut done);
-        let mut tables = tables.map_err(unusable)?;
-        tables.uuids.extend(self.reader().storage_uuid(own).map(|uuid| (own, uuid)));
-        keys::encode_tables(&tables).into_iter().try_for_each(|pair| receiver.put(pair))?;
-        super::marker::save(&self.state.storage.state_dir.path, marker).map_err(unusable)?;
-        let chain = HashChain::beginning(plan.applied.index);
-        receiver.complete(plan.applied, chain, tally, done.revision, |_| ())
     }
 }
 
@@ -113,12 +56,22 @@ pub struct ScratchFile {
 }
 
 impl ScratchFile {
+    /// A file without a name on the disk of a state.
+    ///
+    /// # Errors
+    /// It cannot be made.
+    pub fn beside(reader: &Reader) -> Result<Self, TransferError> {
+        let dir = reader.state_dir().to_owned();
+        let file = tempfile::tempfile_in(&dir).map_err(unusable)?;
+        Ok(Self { dir, file })
+    }
+
     /// Adds bytes. Blocking.
     ///
     /// # Errors
     /// The disk is nearly full, or fails.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), TransferError> {
-        if !disk_space::has_room_to_copy(&self.dir) {
+        if !has_room_to_copy(&self.dir) {
             return Err(TransferError::NoSpace);
         }
         self.file.write_all(bytes).map_err(unusable)

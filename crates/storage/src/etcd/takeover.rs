@@ -16,10 +16,10 @@ use super::hand_back::{finish_hand_back, is_handing_back};
 use super::outside_log::{OutsideLog, log_files, move_back};
 use super::target::{EXPORTED_FILE, ImportTarget, OLD_MEMBER_DIR, PART_DIR, is_etcd_dir, unused};
 use super::window::{discard_superseded, inode, open_window};
-use crate::backend::dir::{DataDir, has_etcd_log, is_there, replace_file, sync_dir};
-use crate::backend::exchange::{exchange, is_fixed};
-use crate::backend::rollback::WindowRecord;
-use crate::base::error::OpenError;
+use crate::hooks::{
+    WindowRecord, exchange, has_etcd_log, is_fixed, is_there, replace_file, sync_dir,
+};
+use crate::{DataDir, OpenError};
 
 /// First line of each list of etcd's files. It changes when Kelson makes another member of the same
 /// files, so that one that an earlier version has prepared is made again.
@@ -432,7 +432,7 @@ fn last_aside(parent: &Path) -> Result<PathBuf, OpenError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::dir::Identity;
+    use crate::Identity;
 
     /// Makes a data directory as etcd leaves it.
     fn etcd_dir(data_dir: &Path) {

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
-use crate::backend::dir::{
-    DataDir, has_current_member, has_etcd_log, has_etcd_snap, is_there, make_dir, names, sync_dir,
+use crate::hooks::{
+    has_current_member, has_etcd_log, has_etcd_snap, is_there, make_dir, names, sync_dir,
 };
-use crate::base::error::OpenError;
+use crate::{DataDir, OpenError};
 
 /// Name of the directory while the member is built.
 pub(super) const PART_DIR: &str = "import.part";

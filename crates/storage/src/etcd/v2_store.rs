@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 use super::EtcdFileError;
 use super::metadata::parse_member;
 use super::record::{RaftSnapshot, SnapFile};
-use crate::base::types::LogId;
+use crate::LogId;
 
 /// What the old store says about the cluster.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -112,7 +112,7 @@ impl RaftSnapshot {
 
 /// Fuzz target: reads arbitrary bytes as a file of the directory `snap`, as the snapshot in it, and as
 /// the old store in that.
-pub(crate) fn fuzz(data: &[u8]) {
+pub fn fuzz(data: &[u8]) {
     let bare = RaftSnapshot { data: data.to_vec(), ..RaftSnapshot::default() };
     let snapshots = [RaftSnapshot::of_file(data), RaftSnapshot::decode(data).ok(), Some(bare)];
     for snapshot in snapshots.into_iter().flatten() {

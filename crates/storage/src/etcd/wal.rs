@@ -15,9 +15,8 @@ use super::database::COUNT_MAX;
 use super::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE};
 use super::record::{EtcdRecord, HardState, Metadata, RaftEntry, SnapshotMark, file_of};
 use super::requests::{EtcdPayload, RequestTranslator, V2Write, entries_of};
-use crate::backend::dir::Identity;
-use crate::backend::rollback::parse_log_name;
-use crate::base::types::LogId;
+use crate::hooks::parse_log_name;
+use crate::{Identity, LogId};
 
 /// Length of the frame header, which contains the length of the record.
 const FRAME: u64 = 8;

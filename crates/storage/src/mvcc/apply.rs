@@ -24,7 +24,7 @@ use crate::base::types::{
 };
 
 /// Longest TTL of a lease. Unit: seconds.
-pub(crate) const TTL_MAX: i64 = 9_000_000_000;
+pub const TTL_MAX: i64 = 9_000_000_000;
 
 /// Applies one command and adds its changes to the delta of the entry.
 pub(crate) fn apply(

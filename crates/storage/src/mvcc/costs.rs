@@ -3,7 +3,7 @@
 use crate::backend::disk_space::row_bytes;
 
 /// Memory of a key beside its bytes and its value: the entry, the numbers in its row, and an address.
-pub(crate) const KEY_BYTES: i64 = 120;
+pub const KEY_BYTES: i64 = 120;
 /// What its deletion takes beside two copies of the key: a row, a superseded revision, and a pair in sled
 /// until the next checkpoint. The allocator cannot reuse the former row for that, which has another size.
 const DELETION_BYTES: i64 = 152;

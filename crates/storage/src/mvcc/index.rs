@@ -61,7 +61,7 @@ fn cost(size: u32) -> i64 {
 }
 
 /// Memory of so many superseded revisions of one key. Unit: bytes.
-pub(crate) fn history_memory(revisions: usize) -> i64 {
+pub fn history_memory(revisions: usize) -> i64 {
     if revisions == 0 { 0 } else { HISTORY_BYTES + OLD_REVISION_BYTES * revisions as i64 }
 }
 

@@ -13,9 +13,9 @@ use crate::base::types::{GrantedLease, LeaseRow};
 
 /// Memory of a lease: its place here and among the leader's deadlines, its pair in sled, and its copies for
 /// a snapshot. Unit: bytes.
-pub(crate) const LEASE_BYTES: i64 = 448;
+pub const LEASE_BYTES: i64 = 448;
 /// The first node of the set of its keys.
-pub(crate) const KEY_SET_BYTES: i64 = 192;
+pub const KEY_SET_BYTES: i64 = 192;
 /// Memory of an attached key beside its bytes.
 const KEY_BYTES: i64 = 48;
 
@@ -49,7 +49,8 @@ fn next_grant() -> u64 {
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-pub(crate) fn key_memory(key: &[u8]) -> i64 {
+/// What a key adds to the memory of its lease. Unit: bytes.
+pub fn key_memory(key: &[u8]) -> i64 {
     KEY_BYTES + key.len() as i64
 }
 

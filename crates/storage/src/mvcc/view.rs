@@ -19,16 +19,18 @@ const SCAN_BYTES: usize = 1 << 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// A consistent view of the state right after one log entry.
-pub(crate) struct StateView {
-    pub(crate) tables: Tables,
+pub struct StateView {
+    /// Everything but the rows.
+    pub tables: Tables,
     /// Newest revision in the view.
-    pub(crate) revision: i64,
-    pub(crate) rows: ViewRows,
+    pub revision: i64,
+    /// The history of the keys.
+    pub rows: ViewRows,
 }
 
 /// The rows of a view. They can be read several times, always with the same result.
 #[derive(Clone)]
-pub(crate) struct ViewRows {
+pub struct ViewRows {
     persister: Arc<Persister>,
     revision: i64,
     /// The revision of an empty row that is added to the others, for members that run etcd.
@@ -118,7 +120,7 @@ impl ViewRows {
     }
 
     /// The next rows from a revision key on; empty = no more.
-    pub(crate) fn next(&self, mut from: RevisionKey) -> Result<Vec<Row>, Fatal> {
+    pub fn next(&self, mut from: RevisionKey) -> Result<Vec<Row>, Fatal> {
         loop {
             let (mut rows, _) = self.next_with(from, false)?;
             let Some(last) = rows.last() else { return Ok(rows) };
@@ -155,7 +157,7 @@ impl ViewRows {
     }
 
     /// Calls `each` for all rows in order.
-    pub(crate) fn for_each(&self, mut each: impl FnMut(&[Row])) -> Result<(), Fatal> {
+    pub fn for_each(&self, mut each: impl FnMut(&[Row])) -> Result<(), Fatal> {
         self.try_for_each(|rows| {
             each(rows);
             Ok(())
@@ -163,7 +165,7 @@ impl ViewRows {
     }
 
     /// Like `for_each`, but ends at the first error of `each`.
-    pub(crate) fn try_for_each<E: From<Fatal>>(
+    pub fn try_for_each<E: From<Fatal>>(
         &self,
         mut each: impl FnMut(&[Row]) -> Result<(), E>,
     ) -> Result<(), E> {
@@ -178,6 +180,6 @@ impl ViewRows {
 }
 
 /// The first possible revision key after a row.
-pub(crate) fn next_revision_key(key: RevisionKey) -> RevisionKey {
+pub fn next_revision_key(key: RevisionKey) -> RevisionKey {
     RevisionKey { main: key.main, sub: key.sub + 1 }
 }

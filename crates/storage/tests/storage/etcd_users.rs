@@ -6,7 +6,8 @@ use std::path::Path;
 use kelson_api::authpb::{Permission, UserAddOptions};
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::*;
-use kelson_storage::etcd::{Database, ImportPlan, ImportTarget, Imported, import};
+use kelson_storage::Imported;
+use kelson_storage::etcd::{Database, ImportPlan, ImportTarget, SnapshotFile, import};
 
 use crate::support::{Fixture, put_op};
 
@@ -32,7 +33,7 @@ fn database() -> Vec<u8> {
         state.ok(Op::UserGrantRole(AuthUserGrantRoleRequest { user, role }));
     }
     state.ok(Op::AuthEnable(AuthEnableRequest {}));
-    let file = state.reader.snapshot().expect("a snapshot");
+    let file = SnapshotFile::of(&state.reader).expect("a snapshot");
     file.chunks.flat_map(|chunk| chunk.expect("a chunk")).collect()
 }
 
@@ -118,7 +119,7 @@ fn names_in_latin_1_are_imported_and_go_back_as_they_were() {
     target.finish().expect("it gets its place");
     let ours = Fixture::at(&dir.path().join("data"), 0);
     assert_eq!(ours.reader.user("a\u{10fff1}n").expect("the user").roles, ours.reader.roles());
-    let chunks = ours.reader.snapshot().expect("a snapshot").chunks;
+    let chunks = SnapshotFile::of(&ours.reader).expect("a snapshot").chunks;
     let back = Vec::from_iter(chunks.flat_map(|chunk| chunk.expect("a chunk")));
     for (_, name) in changes {
         assert!(back.windows(name.len()).any(|window| window == name), "{name:?}");

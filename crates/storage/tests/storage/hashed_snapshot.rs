@@ -6,8 +6,8 @@ use std::path::Path;
 
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::CompactionRequest;
-use kelson_storage::etcd::Database;
-use kelson_storage::{HashKv, SnapshotFile};
+use kelson_storage::HashKv;
+use kelson_storage::etcd::{Database, SnapshotFile};
 
 use crate::support::{Fixture, delete_op, put_op};
 
@@ -25,7 +25,7 @@ fn the_hash_of_a_snapshot_is_that_of_its_file() {
     let path = dir.path().join("file");
     let mut state = Fixture::new();
     let check = |state: &Fixture| {
-        let (file, hash) = state.reader.hashed_snapshot(|_| Ok(())).expect("readable");
+        let (file, hash, _) = SnapshotFile::hashed(&state.reader, |_| Ok(())).expect("readable");
         assert_eq!(file.revision, hash.hash_revision);
         assert_eq!(hash_of(file, &path), hash);
         assert_eq!(state.reader.hash_kv(0).expect("a hash"), hash);
@@ -60,7 +60,7 @@ fn a_compaction_and_writes_meanwhile_change_neither_file_nor_hash() {
     let before = state.reader.hash_kv(0).expect("a hash");
     let reader = state.reader.clone();
     let mut is_first = true;
-    let (file, hash) = reader
+    let (file, hash, _) = reader
         .hashed_snapshot(|_| {
             if std::mem::take(&mut is_first) {
                 state.ok(put_op("key5", "later"));
@@ -82,9 +82,9 @@ fn a_snapshot_and_a_hash_can_be_stopped() {
     let mut state = Fixture::new();
     state.ok(put_op("a", "b"));
     let stop = |_| Err(io::Error::other("enough"));
-    let stopped = state.reader.hashed_snapshot(stop).map(|(_, hash)| hash);
+    let stopped = SnapshotFile::hashed(&state.reader, stop).map(|(_, hash, _)| hash);
     assert_eq!(stopped.expect_err("stopped").to_string(), "enough");
-    let (file, _) = state.reader.hashed_snapshot(|_| Ok(())).expect("readable");
+    let (file, _, _) = SnapshotFile::hashed(&state.reader, |_| Ok(())).expect("readable");
     hash_of(file, &path);
     let database = Database::open(&path).expect("a database");
     let stopped = database.hash_kv_in_steps(0, &mut { stop }).expect_err("stopped");

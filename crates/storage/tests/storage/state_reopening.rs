@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::RangeRequest;
-use kelson_storage::StoreMaintenance;
 
 use crate::support;
 use crate::support::{Fixture, compact_op, delete_op, put_op};
@@ -75,9 +74,9 @@ fn notes_have_these_files() {
     let (durable, _log) = kelson_storage::log::DurableIndex::manual(u64::MAX);
     let options = kelson_storage::Options::new(dir.path());
     let (store, reader) = kelson_storage::open(&options, durable).expect("opens");
-    assert_eq!(reader.note(Note::Compared).expect("reads"), Some(17));
-    assert_eq!(reader.note(Note::Quota).expect("reads"), None);
-    StoreMaintenance::of(&reader).keep_note(Note::Quota, 8 << 30).expect("writes");
+    assert_eq!(Note::Compared.read(&reader).expect("reads"), Some(17));
+    assert_eq!(Note::Quota.read(&reader).expect("reads"), None);
+    Note::Quota.keep(&reader, 8 << 30).expect("writes");
     assert_eq!(std::fs::read_to_string(member.join("quota")).expect("reads"), "8589934592\n");
     store.shutdown();
 }

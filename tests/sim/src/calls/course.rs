@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kelson_raft::{Restore, restore};
+use kelson_storage::etcd::SnapshotFile;
 use kelson_storage::{ReceivedState, StateSender, StoreMaintenance};
 
 use super::inject::{BEGIN, END};
@@ -343,7 +344,8 @@ pub(super) fn prepare(
             std::process::exit(i32::from(DIED));
         }
         Base::Snapshot => {
-            let snapshot = course.member.reader.snapshot().map_err(|error| error.to_string())?;
+            let snapshot =
+                SnapshotFile::of(&course.member.reader).map_err(|error| error.to_string())?;
             let failed = |error: std::io::Error| format!("write a snapshot: {error}");
             let mut file = File::create(home.snapshot()).map_err(failed)?;
             for chunk in snapshot.chunks {

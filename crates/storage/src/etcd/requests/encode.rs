@@ -12,19 +12,18 @@ use super::messages::{
     Attributes, AttributesSet, Authenticate, EtcdRequest, KelsonNote, RequestHeader, VersionSet,
 };
 use super::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator, portable};
+use crate::Reader;
 use crate::etcd::record::{CONF_CHANGE, ConfChangeRecord, NORMAL, RaftEntry};
 use crate::etcd::snapshot::member_json;
-use crate::mvcc::auth::check::{check_command, check_keys};
-use crate::mvcc::reader::Reader;
 
-impl Reader {
+impl RaftEntry {
     /// The entry of etcd's log for a command, without term and index.
     ///
     /// # Errors
     /// The client lacks a permission. etcd checks some permissions only before it proposes a request,
     /// so they must be checked here. `NotCapable`: etcd has no such request. `DuplicateKey`: etcd
     /// would not survive the transaction. `GrantCannotNarrow`: it would keep the wider permission.
-    pub fn etcd_entry(&self, command: &Command) -> Result<RaftEntry, Error> {
+    pub fn of(reader: &Reader, command: &Command) -> Result<Self, Error> {
         let mut op = command.op.clone().ok_or(Error::NotCapable)?;
         if let Op::Txn(txn) = &mut op {
             portable::straighten(txn);
@@ -32,15 +31,13 @@ impl Reader {
         let op = &op;
         let auth_info = match &command.auth_info {
             Some(client) => {
-                check_command(&self.state, client, op)?;
-                check_keys(&self.state, client, op)?;
+                reader.check_permissions(client, op)?;
                 client.clone()
             }
             // etcd makes its own requests in the name of root.
-            None => AuthInfo { user: "root".to_owned(), auth_revision: self.auth_revision() },
+            None => AuthInfo { user: "root".to_owned(), auth_revision: reader.auth_revision() },
         };
-        if matches!(op, Op::RoleGrantPermission(it) if self.state.auth.read().etcd_may_not_narrow(it))
-        {
+        if matches!(op, Op::RoleGrantPermission(it) if reader.etcd_may_not_narrow(it)) {
             return Err(Error::GrantCannotNarrow);
         }
         encode(command, op, auth_info)

@@ -11,12 +11,11 @@ use std::io;
 use bytes::Bytes;
 
 use super::content::{Bucket, Buckets, KEY_BUCKET};
-use crate::backend::keys::revision_bytes;
-use crate::base::types::{Fatal, RevisionKey, Row};
 use crate::etcd::bolt::{
     ELEMENT, FLAG_BRANCH, FLAG_LEAF, IS_BUCKET, MAGIC, PAGE_HEADER, VERSION, checksum,
 };
-use crate::mvcc::view::{ViewRows, next_revision_key};
+use crate::hooks::{ViewRows, next_revision_key, revision_bytes};
+use crate::{Fatal, RevisionKey, Row};
 
 pub(crate) const PAGE: usize = 4096;
 const FLAG_META: u16 = 4;

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use kelson_api::Message;
 use kelson_api::etcdserverpb::Member;
 
-use crate::backend::keys::{Tables, encode_lease, revision_bytes};
-use crate::base::types::{LeaseRow, RevisionKey};
 use crate::etcd::names::{OF_USER_OR_ROLE, in_fields, unescape};
+use crate::hooks::{Tables, encode_lease, revision_bytes};
+use crate::{LeaseRow, RevisionKey};
 
 /// Name of the bucket with the rows.
 pub(crate) const KEY_BUCKET: &str = "key";
@@ -144,7 +144,7 @@ pub(crate) fn member_json(member: &Member) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::types::{LeaseRow, LogId};
+    use crate::{LeaseRow, LogId};
 
     #[test]
     fn members_and_conf_state_are_etcds_json() {

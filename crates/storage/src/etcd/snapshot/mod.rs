@@ -9,9 +9,8 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::base::types::{Fatal, Row};
-use crate::mvcc::reader::Reader;
-use crate::mvcc::view::StateView;
+use crate::hooks::{StateView, append_row};
+use crate::{Fatal, HashKv, Position, Reader, Row};
 
 pub(crate) use bbolt::{FIRST_PAGE, PAGE, RowPages, file_of};
 pub use content::storage_version;
@@ -27,19 +26,38 @@ pub struct SnapshotFile {
     pub chunks: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>,
 }
 
-impl Reader {
+impl SnapshotFile {
     /// A snapshot file with everything applied so far. Blocking.
     ///
     /// # Errors
     /// The store was shut down.
-    pub fn snapshot(&self) -> Result<SnapshotFile, Fatal> {
-        let view = StateView::for_etcd(&self.state)?;
+    pub fn of(reader: &Reader) -> Result<Self, Fatal> {
+        let view = reader.view()?;
         let buckets = Buckets::new(&view.tables);
-        SnapshotFile::new(view, &buckets)
+        Self::new(view, &buckets)
     }
-}
 
-impl SnapshotFile {
+    /// As [`Self::of`], with the hash of its key space and its position. Calls `after_read` with the number of
+    /// bytes after each step of the first pass, so that the caller can pause or stop. Blocking.
+    ///
+    /// # Errors
+    /// An error of `after_read`, or the store was shut down.
+    pub fn hashed(
+        reader: &Reader,
+        mut after_read: impl FnMut(u64) -> io::Result<()>,
+    ) -> io::Result<(Self, HashKv, Position)> {
+        let ((file, at), hash) = reader.read_hashed(|view, add_to_hash| {
+            let buckets = Buckets::new(&view.tables);
+            let at = Position { revision: view.revision, entry: view.tables.applied.index };
+            let file = Self::watched(view, &buckets, |rows| {
+                add_to_hash(rows);
+                after_read(rows.iter().map(|row| row.kv.len() as u64).sum())
+            })?;
+            Ok((file, at))
+        })?;
+        Ok((file, hash, at))
+    }
+
     /// The file with these buckets and the rows of the view.
     pub(super) fn new(view: StateView, buckets: &Buckets) -> Result<Self, Fatal> {
         Self::watched(view, buckets, |_| Ok(()))
@@ -57,4 +75,27 @@ impl SnapshotFile {
         let chunks = Box::new(layout.into_chunks(view.rows));
         Ok(Self { total_bytes, revision, chunks })
     }
+}
+
+/// Hashes everything that a snapshot file would contain, except values that differ between members. Blocking.
+///
+/// # Errors
+/// The store was shut down.
+pub fn database_hash(reader: &Reader) -> Result<u32, Fatal> {
+    let view = reader.view()?;
+    let mut hash = 0;
+    for (name, pairs) in &Buckets::new(&view.tables).0 {
+        hash = crc32c::crc32c_append(hash, name.as_bytes());
+        if *name == KEY_BUCKET {
+            view.rows.for_each(|rows| {
+                for row in rows {
+                    hash = append_row(hash, row.key, row.tombstone, &row.kv);
+                }
+            })?;
+        }
+        for (key, value) in pairs.iter().filter(|(key, _)| !is_left_out_of_hash(name, key)) {
+            hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, key), value);
+        }
+    }
+    Ok(hash)
 }

@@ -10,14 +10,15 @@ use bytes::Bytes;
 
 use super::log::{EtcdLogWriter, list, lock, segments};
 use super::notes::{GIVEN_UP_FILE, TIME_FILE};
-use crate::backend::dir::{PLACEHOLDER, has_placeholder, is_there, make_dir, names};
-use crate::backend::dir::{replace_file, sync_dir};
-use crate::backend::rollback::{KELSON_LOG_DIR, RECORD_FILE, WindowRecord, parse_log_name};
-use crate::base::error::OpenError;
+use crate::OpenError;
 use crate::etcd::database::Database;
 use crate::etcd::outside_log::write_note;
 use crate::etcd::record::RaftSnapshot;
 use crate::etcd::{EtcdFileError, stand_in, wal};
+use crate::hooks::{
+    KELSON_LOG_DIR, PLACEHOLDER, RECORD_FILE, WindowRecord, has_placeholder, is_there, make_dir,
+    names, parse_log_name, replace_file, sync_dir,
+};
 
 /// etcd removes the files in `snap` whose names begin with `tmp`.
 const DRAFT_FILE: &str = "snap/tmp.db";

@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::log::SEGMENT_BYTES;
-use crate::backend::dir::{has_etcd_log, is_there};
-use crate::backend::rollback::{WindowRecord, check_etcd_has_not_written, unknown_writer};
-use crate::base::error::OpenError;
+use crate::OpenError;
 use crate::etcd::EtcdFileError;
 use crate::etcd::database::Database;
 use crate::etcd::outside_log::OutsideLog;
 use crate::etcd::wal::{self, LogEnd};
+use crate::hooks::{
+    WindowRecord, check_etcd_has_not_written, has_etcd_log, is_there, unknown_writer,
+};
 
 /// The files, whose log has no record of etcd after Kelson's.
 pub struct WindowFiles {

@@ -8,12 +8,11 @@ use std::path::{Path, PathBuf};
 use kelson_api::Message;
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, fcntl_lock};
 
-use crate::backend::dir::names;
-use crate::backend::rollback::{KELSON_FIELD, parse_log_name};
 use crate::etcd::EtcdFileError;
 use crate::etcd::record::{CRC, ENTRY, EtcdRecord, HardState, METADATA, STATE};
 use crate::etcd::record::{RaftEntry, RaftSnapshot};
 use crate::etcd::wal::LogEnd;
+use crate::hooks::{KELSON_FIELD, names, parse_log_name};
 
 /// The length of a file. Source: etcd, which goes on in the last one. Unit: bytes.
 pub(super) const SEGMENT_BYTES: u64 = 64_000_000;

@@ -37,13 +37,9 @@ use super::outside_log::OutsideLog;
 use super::quota::{QuotaNeed, QuotaRule};
 use super::record::RaftSnapshot;
 use super::snapshot::SnapshotFile;
-use crate::backend::dir::{DataDir, replace_file};
-use crate::backend::disk_space::DiskSpace;
-use crate::backend::rollback::{RECORD_FILE, WindowRecord};
-use crate::base::error::OpenError;
-use crate::base::types::{WINDOW_END, WINDOW_END_MARK};
-use crate::mvcc::reader::Reader;
-use crate::wal::LogCopy;
+use crate::hooks::{RECORD_FILE, WINDOW_END, WindowRecord, replace_file};
+use crate::log::LogCopy;
+use crate::{DataDir, DiskSpace, OpenError, Reader};
 
 /// etcd applies the log after its database at each start. A renewal is due when that log exceeds both a
 /// fixed size and a share of the database, so renewals cost a constant amount for each write.
@@ -100,14 +96,6 @@ pub struct RollbackWindow {
     log_bytes: AtomicU64,
     /// The least size of the rows since the database was written. A deletion adds far more to it than to the log.
     row_bytes: AtomicI64,
-}
-
-impl Reader {
-    /// The index of the last entry that has ended the rollback windows; 0 = none.
-    pub fn rollback_windows_ended_at(&self) -> u64 {
-        let row = self.storage_uuid(WINDOW_END_MARK);
-        row.and_then(|row| row[..].try_into().ok()).map_or(0, u64::from_be_bytes)
-    }
 }
 
 impl RollbackWindow {
@@ -268,7 +256,7 @@ impl RollbackWindow {
 
     fn given_up_by(&self, end: &WindowEnd) -> Option<GivenUp> {
         let WindowEnd::GivenUp(reason) = end else { return None };
-        let reason = crate::backend::pin::with_real_paths(reason).into_owned();
+        let reason = crate::with_real_paths(reason).into_owned();
         Some(GivenUp { opened_at: self.opened_at(), reason })
     }
 

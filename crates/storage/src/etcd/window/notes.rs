@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::backend::dir::replace_file;
-use crate::base::error::OpenError;
+use crate::OpenError;
+use crate::hooks::replace_file;
 
 pub(super) const TIME_FILE: &str = "rollback-time";
 pub(super) const GIVEN_UP_FILE: &str = "rollback-given-up";

@@ -13,7 +13,9 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use kelson_api::etcdserverpb::{AuthRoleAddRequest, AuthUserAddRequest, Member};
 use kelson_api::{Message, command::command::Op};
-use kelson_storage::etcd::{Database, ImportPlan, NewClusterSpec, Takeover, export, import};
+use kelson_storage::etcd::{
+    Database, ImportPlan, NewClusterSpec, SnapshotFile, Takeover, export, import,
+};
 use kelson_storage::log::{Log, LogOptions};
 use kelson_storage::offline::open_stopped;
 use kelson_storage::{Identity, LogId};
@@ -95,7 +97,7 @@ fn contents(data_dir: &Path) -> String {
     assert_ne!(applied, LogId::default());
     let member = open_stopped(&part).unwrap();
     // A snapshot has the rows and all tables.
-    let chunks = member.reader.snapshot().unwrap().chunks.map(|chunk| chunk.unwrap());
+    let chunks = SnapshotFile::of(&member.reader).unwrap().chunks.map(|chunk| chunk.unwrap());
     let (bytes, sum) = chunks.fold((0, 0), |(bytes, sum), chunk| {
         (bytes + chunk.len(), crc32c::crc32c_append(sum, &chunk))
     });

@@ -221,9 +221,6 @@ fn a_state_that_somebody_else_put_there_is_not_removed() {
         .unwrap();
     let refusal = StoreMaintenance::of(&reader).defragment().unwrap_err().to_string();
     assert!(refusal.contains("has replaced the state"), "{refusal}");
-    // Callers of the former method learn of a refusal only from the log.
-    let (outcome, log) = crate::support::warnings::of(|| reader.try_defragment());
-    assert!(matches!(outcome, Ok(false)) && log.contains("has replaced the state"), "{log}");
     assert_eq!(fs::read_to_string(theirs.join("theirs")).unwrap(), "all they have");
     store.shutdown();
 }

@@ -18,6 +18,7 @@ use kelson_api::etcdserverpb::{
     PutRequest,
 };
 use kelson_storage::Reader;
+use kelson_storage::etcd::{SnapshotFile, database_hash};
 use kelson_testkit::member;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -34,7 +35,7 @@ fn peers() -> PathBuf {
 
 /// Writes a complete snapshot file, including its digest.
 fn save(reader: &Reader, path: &Path) -> Vec<u8> {
-    let file = reader.snapshot().unwrap();
+    let file = SnapshotFile::of(reader).unwrap();
     let mut out = Vec::new();
     for chunk in file.chunks {
         out.extend_from_slice(&chunk.unwrap());
@@ -165,7 +166,7 @@ fn etcd_counts_the_same_versions_after_a_compaction_beside_a_slow_reader() {
     }
     // So many that whole steps of a scan have nothing else.
     (0..3000).for_each(|_| _ = state.ok(put_op("changed", "held")));
-    let slow = state.reader.snapshot().unwrap();
+    let slow = SnapshotFile::of(&state.reader).unwrap();
     for _ in 0..2 {
         state.ok(delete_op("again", ""));
         for key in keys[..4].repeat(3) {
@@ -307,7 +308,7 @@ fn a_snapshot_is_the_same_while_writes_and_compactions_go_on() {
     let mut state = rich_state();
     let temp = tempfile::tempdir().unwrap();
     let quiet = save(&state.reader, &temp.path().join("quiet.db"));
-    let file = state.reader.snapshot().unwrap();
+    let file = SnapshotFile::of(&state.reader).unwrap();
     let mut chunks = file.chunks;
     let mut busy = chunks.next().unwrap().unwrap().to_vec();
     let revision = state.reader.revision();
@@ -326,7 +327,8 @@ fn a_snapshot_is_the_same_while_writes_and_compactions_go_on() {
 fn equal_states_have_equal_hashes_and_a_restart_keeps_them() {
     let mut one = rich_state();
     let two = rich_state();
-    let hashes = |state: &Fixture| (state.reader.hash_kv(0).unwrap(), state.reader.hash().unwrap());
+    let hashes =
+        |state: &Fixture| (state.reader.hash_kv(0).unwrap(), database_hash(&state.reader).unwrap());
     let before = hashes(&one);
     assert_eq!(before, hashes(&two));
     one.reopen();

@@ -9,14 +9,15 @@ use std::time::{Duration, Instant};
 use kelson_api::Error;
 
 use super::marker;
-use super::snapshot::{Buckets, KEY_BUCKET, SnapshotFile, is_left_out_of_hash};
 use crate::backend::keys::revision_bytes;
 use crate::backend::persist::Persister;
-use crate::base::types::{Fatal, Position, RevisionKey, Row};
+use crate::base::types::{RevisionKey, Row};
 use crate::mvcc::index::Visible;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::view::{StateView, ViewRows};
 
+/// Each hash of the key space begins with this name of the bucket in which etcd keeps the rows.
+const KEY_BUCKET: &str = "key";
 /// Longest wait until the persister has received the rows of a visible revision.
 const HAND_OVER_MAX: Duration = Duration::from_secs(5);
 /// Polling interval of that wait.
@@ -104,71 +105,29 @@ impl Reader {
         Ok(hashing.result())
     }
 
-    /// A snapshot file with everything applied so far, and the hash of its key space. Calls
-    /// `after_read` with the number of bytes after each step of the first pass, so that the caller
-    /// can pause or stop. Blocking.
+    /// Gives `read` a view of everything applied so far, and returns its result with the hash of the view's key
+    /// space. `read` passes each row to its second argument once, in order. It is called again if the state was
+    /// replaced meanwhile. Blocking.
     ///
     /// # Errors
-    /// An error of `after_read`, or the store was shut down.
-    pub fn hashed_snapshot(
+    /// An error of `read`, or the store was shut down.
+    pub fn read_hashed<T>(
         &self,
-        after_read: impl FnMut(u64) -> io::Result<()>,
-    ) -> io::Result<(SnapshotFile, HashKv)> {
-        self.snapshot_for_backup(after_read).map(|(file, hash, _)| (file, hash))
-    }
-
-    /// Like [`Self::hashed_snapshot`], and tells the position of the snapshot.
-    ///
-    /// # Errors
-    /// As there.
-    pub fn snapshot_for_backup(
-        &self,
-        mut after_read: impl FnMut(u64) -> io::Result<()>,
-    ) -> io::Result<(SnapshotFile, HashKv, Position)> {
+        mut read: impl FnMut(StateView, &mut dyn FnMut(&[Row])) -> io::Result<T>,
+    ) -> io::Result<(T, HashKv)> {
         loop {
             let persister = self.state.persister();
             // The pin keeps the index entries that are visible at the revision.
             let (view, Some(_pin)) = StateView::pinned_for_etcd(&self.state)? else { continue };
-            let scheduled = view.tables.scheduled_compaction;
-            let finished = view.tables.finished_compaction;
-            let compacted = scheduled.max(finished).unwrap_or(-1);
+            let compacted = view.tables.compacted().unwrap_or(-1);
             let mut hashing = KeySpaceHash::begin(self, view.revision, compacted);
-            let buckets = Buckets::new(&view.tables);
-            let at = Position { revision: view.revision, entry: view.tables.applied.index };
-            let file = SnapshotFile::watched(view, &buckets, |rows| {
-                hashing.add(rows);
-                after_read(rows.iter().map(|row| row.kv.len() as u64).sum())
-            })?;
+            let result = read(view, &mut |rows| hashing.add(rows))?;
             // See `hash_kv`.
             let _index = self.state.loaded_index();
             if Arc::ptr_eq(&persister, &self.state.persister()) {
-                return Ok((file, hashing.result(), at));
+                return Ok((result, hashing.result()));
             }
         }
-    }
-
-    /// Hashes everything that a snapshot file would contain, except values that differ between
-    /// members. Blocking.
-    ///
-    /// # Errors
-    /// The store was shut down.
-    pub fn hash(&self) -> Result<u32, Fatal> {
-        let view = StateView::for_etcd(&self.state)?;
-        let mut hash = 0;
-        for (name, pairs) in &Buckets::new(&view.tables).0 {
-            hash = crc32c::crc32c_append(hash, name.as_bytes());
-            if *name == KEY_BUCKET {
-                view.rows.for_each(|rows| {
-                    for row in rows {
-                        hash = append_row(hash, row.key, row.tombstone, &row.kv);
-                    }
-                })?;
-            }
-            for (key, value) in pairs.iter().filter(|(key, _)| !is_left_out_of_hash(name, key)) {
-                hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, key), value);
-            }
-        }
-        Ok(hash)
     }
 }
 
@@ -209,7 +168,7 @@ impl<'a> KeySpaceHash<'a> {
 /// Whether the hash of the key space includes a row, by etcd's rules. `is_kept` tells whether a
 /// compaction at the hashed revision would keep the row. It is only called for rows up to the last
 /// compaction, which etcd may not have removed yet.
-pub(super) fn is_hashed(
+pub fn is_hashed(
     key: RevisionKey,
     tombstone: bool,
     compacted: i64,
@@ -220,7 +179,7 @@ pub(super) fn is_hashed(
 }
 
 /// Adds a row to a hash.
-pub(super) fn append_row(hash: u32, key: RevisionKey, tombstone: bool, kv: &[u8]) -> u32 {
+pub fn append_row(hash: u32, key: RevisionKey, tombstone: bool, kv: &[u8]) -> u32 {
     let key = revision_bytes(key, tombstone);
     crc32c::crc32c_append(crc32c::crc32c_append(hash, &key), kv)
 }

@@ -44,7 +44,7 @@ pub(crate) fn save(state_dir: &Path, revision: i64) -> Result<(), OpenError> {
     replace_file(&path, format!("{revision}\n").as_bytes())
 }
 
-pub(super) fn load(state_dir: &Path) -> Result<Option<i64>, Fatal> {
+pub(crate) fn load(state_dir: &Path) -> Result<Option<i64>, Fatal> {
     let unread = |error: &dyn std::fmt::Display| Fatal(format!("read {FILE}: {error}"));
     match fs::read_to_string(state_dir.join(FILE)) {
         Ok(text) => Ok(Some(text.trim().parse().map_err(|e| unread(&e))?).filter(|at| *at > 0)),

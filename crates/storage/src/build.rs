@@ -1,0 +1,304 @@
+//! Builds a state from rows and tables that come from outside the log. [`StateBuilder`] fills a new data directory,
+//! which is not used until its owner gives it its final name. [`RowReceiver`] replaces the state of a running member.
+//!
+//! Each write of a builder is a checkpoint of the rows so far. So the builder after an interrupted one reads back
+//! what is there, and goes on behind the last row of it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::backend::copy::DatabaseCopy;
+use crate::backend::dir::{DataDir, is_there, make_dir};
+use crate::backend::engine::{Backend, EngineError, Pair};
+use crate::backend::generation::{self, StateDir};
+use crate::backend::keys::{self, Tables, Tally};
+use crate::backend::recover::read_unfinished;
+use crate::backend::{disk_space, values};
+use crate::base::error::OpenError;
+use crate::base::options::Options;
+use crate::base::row;
+use crate::base::types::{HashChain, LogId, Row};
+use crate::mvcc::index::IndexEntry;
+use crate::mvcc::maintenance::StoreMaintenance;
+use crate::mvcc::marker;
+use crate::transfer::{ReceivedState, StateReceiver, TransferError};
+
+/// Limits, in pairs and bytes, of what is written and flushed together.
+const STEP_PAIRS: usize = 4096;
+const STEP_BYTES: usize = 4 << 20;
+
+/// Largest revision that is accepted. No store reaches it, and later increments cannot overflow.
+pub const REVISION_MAX: i64 = i64::MAX / 4;
+
+/// Why a state could not be built.
+#[derive(Debug, thiserror::Error)]
+pub enum BuildError {
+    /// The target directory cannot be used.
+    #[error(transparent)]
+    Dir(#[from] OpenError),
+    /// The files of the target cannot be written.
+    #[error("cannot write the state in {}: {reason}", path.display())]
+    Write {
+        /// The directory.
+        path: PathBuf,
+        /// Why.
+        reason: String,
+    },
+    /// The free disk space of the target may not suffice for the state.
+    #[error("the disk that holds {} is too full", path.display())]
+    NoSpace {
+        /// The directory.
+        path: PathBuf,
+    },
+}
+
+/// Statistics of an import.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Imported {
+    /// Number of rows.
+    pub rows: u64,
+    /// Size of the rows. Unit: bytes.
+    pub bytes: u64,
+    /// Estimated size of all rows of the source; 0 = not known yet. Unit: bytes.
+    pub total_bytes: u64,
+    /// How many of the rows were already there, from an import that was interrupted.
+    pub kept_rows: u64,
+    /// The store revision.
+    pub revision: i64,
+    /// The compaction revision; -1 = never compacted.
+    pub compacted: i64,
+    /// Number of leases.
+    pub leases: usize,
+    /// Number of users.
+    pub users: usize,
+}
+
+/// Whether a store could have made this row. Only such rows may be added.
+#[must_use]
+pub fn is_possible(row: &Row) -> bool {
+    row::parse(&row.kv).is_some_and(|parsed| {
+        let has_own_revision = row.tombstone || parsed.mod_revision == row.key.main;
+        // A key changes at most once per revision.
+        let possible = 0..=row.key.main;
+        let is_possible =
+            possible.contains(&parsed.create_revision) && possible.contains(&parsed.version);
+        let fits_index = (0..=IndexEntry::SUB_MAX).contains(&row.key.sub);
+        has_own_revision && is_possible && fits_index && !parsed.key.is_empty()
+    })
+}
+
+fn failed(path: &Path, cause: &dyn std::fmt::Display) -> BuildError {
+    BuildError::Write { path: path.to_owned(), reason: cause.to_string() }
+}
+
+/// The rows that an interrupted import has left: the first ones of the source.
+#[derive(Clone, Copy, Default)]
+struct KeptRows {
+    tally: Tally,
+    done: Imported,
+}
+
+impl KeptRows {
+    /// Reads and checks an unfinished state. If it is damaged, removes it, and the import starts over.
+    fn read(
+        dir: &Path,
+        cache_bytes: u64,
+        progress: &mut dyn FnMut(Imported),
+    ) -> Result<Self, BuildError> {
+        if !is_there(dir)? {
+            return Ok(Self::default());
+        }
+        let mut done = Imported::default();
+        let tally = read_unfinished(dir, cache_bytes, |advance| {
+            done.rows += advance.rows;
+            done.kept_rows += advance.rows;
+            done.bytes += advance.bytes;
+            done.revision = done.revision.max(advance.revision);
+            progress(done);
+        });
+        if let Some(tally) = tally.map_err(|error| failed(dir, &error))? {
+            return Ok(Self { tally, done });
+        }
+        fs::remove_dir_all(dir).map_err(|error| failed(dir, &error))?;
+        Ok(Self::default())
+    }
+
+    fn misfit(&self, dir: &Path) -> BuildError {
+        let rows = self.tally.rows;
+        failed(
+            dir,
+            &format!("the {rows} rows that an earlier attempt has left are not the source's"),
+        )
+    }
+}
+
+type Opener = Box<dyn FnMut() -> Result<Box<dyn Backend>, EngineError>>;
+
+/// The state of a new data directory while it is filled. Each method blocks. After an error, the state must not
+/// be used.
+pub struct StateBuilder<'a> {
+    state_dir: StateDir,
+    dir: PathBuf,
+    copy: DatabaseCopy<Opener>,
+    applied: LogId,
+    kept: KeptRows,
+    waiting: Vec<Pair>,
+    waiting_bytes: usize,
+    tally: Tally,
+    progress: &'a mut dyn FnMut(Imported),
+    /// Rows and bytes so far, and the revision of the last row.
+    pub done: Imported,
+}
+
+impl<'a> StateBuilder<'a> {
+    /// Begins a state that includes the log up to `applied`, or goes on with one that an interrupted attempt with
+    /// the same rows has left. Calls `progress` regularly.
+    ///
+    /// # Errors
+    /// The directory cannot be used.
+    pub fn begin(
+        data_dir: &DataDir,
+        applied: LogId,
+        progress: &'a mut dyn FnMut(Imported),
+    ) -> Result<Self, BuildError> {
+        let path = data_dir.state_dir();
+        make_dir(&path)?;
+        let cache_bytes = Options::new("").sled_cache_bytes;
+        let state_dir = StateDir { path, cache_bytes, claimed: Default::default() };
+        let dir = generation::first_generation(&state_dir);
+        let kept = KeptRows::read(&dir, cache_bytes, progress)?;
+        let opened = dir.clone();
+        let open: Opener = Box::new(move || values::Database::open(&opened, cache_bytes));
+        let mut copy =
+            DatabaseCopy::begin(open, cache_bytes).map_err(|error| failed(&dir, &error))?;
+        copy.count_existing(kept.done.bytes);
+        Ok(Self {
+            state_dir,
+            dir,
+            copy,
+            applied,
+            kept,
+            waiting: Vec::new(),
+            waiting_bytes: 0,
+            tally: Tally::default(),
+            progress,
+            done: Imported { kept_rows: kept.done.rows, ..Imported::default() },
+        })
+    }
+
+    /// Adds the next row. `passed` is the share of the source that has been read.
+    ///
+    /// # Errors
+    /// The row cannot be written, or an earlier attempt had other rows.
+    pub fn add(&mut self, row: &Row, passed: f64) -> Result<(), BuildError> {
+        let (key, value) = keys::encode_row(row);
+        self.tally.add(&key, &value);
+        self.done.rows += 1;
+        self.done.bytes += row.kv.len() as u64;
+        self.done.revision = row.key.main;
+        if passed > 0.0 {
+            self.done.total_bytes = (self.done.bytes as f64 / passed) as u64;
+        }
+        if self.tally.rows <= self.kept.tally.rows {
+            if self.tally.rows == self.kept.tally.rows && self.tally != self.kept.tally {
+                return Err(self.kept.misfit(&self.dir));
+            }
+            if self.tally.rows.is_multiple_of(STEP_PAIRS as u64) {
+                (self.progress)(self.kept.done);
+            }
+        } else if self.put((key, value))? {
+            (self.progress)(self.done);
+        }
+        Ok(())
+    }
+
+    /// Adds the tables and the [marker](crate::Reader::etcd_marker). The state is on disk when this returns.
+    ///
+    /// # Errors
+    /// As [`Self::add`].
+    pub fn finish(mut self, tables: &Tables, marker: i64) -> Result<Imported, BuildError> {
+        if self.tally.rows < self.kept.tally.rows {
+            return Err(self.kept.misfit(&self.dir));
+        }
+        for pair in keys::encode_tables(tables) {
+            self.put(pair)?;
+        }
+        self.flush()?;
+        let Self { state_dir, dir, mut copy, progress, done, .. } = self;
+        copy.close().map_err(|error| failed(&dir, &error))?;
+        generation::sync_tree(&dir).map_err(|error| failed(&dir, &error))?;
+        marker::save(&state_dir.path, marker)?;
+        generation::make_current(&state_dir, &dir)?;
+        progress(done);
+        Ok(done)
+    }
+
+    /// Adds a pair. Returns whether this caused a write.
+    fn put(&mut self, pair: Pair) -> Result<bool, BuildError> {
+        self.waiting_bytes += pair.0.len() + pair.1.len();
+        self.waiting.push(pair);
+        let is_full = self.waiting.len() >= STEP_PAIRS || self.waiting_bytes >= STEP_BYTES;
+        if is_full {
+            self.flush()?;
+        }
+        Ok(is_full)
+    }
+
+    /// Writes what is waiting, with a checkpoint of all rows so far.
+    fn flush(&mut self) -> Result<(), BuildError> {
+        // The engine cannot recover from a full disk.
+        if disk_space::is_low(&self.dir) {
+            return Err(BuildError::NoSpace { path: self.dir.clone() });
+        }
+        self.waiting_bytes = 0;
+        let mut pairs = std::mem::take(&mut self.waiting);
+        let chain = HashChain::beginning(self.applied.index);
+        pairs.extend(keys::encode_checkpoint(self.applied, chain, self.tally));
+        self.copy.put(pairs).map_err(|error| failed(&self.dir, &error))
+    }
+}
+
+/// A state that arrives row by row, for a running member. Each method blocks.
+pub struct RowReceiver {
+    store: StoreMaintenance,
+    receiver: StateReceiver,
+    tally: Tally,
+}
+
+impl RowReceiver {
+    /// Begins a state beside that of a store.
+    ///
+    /// # Errors
+    /// As [`StoreMaintenance::receive`].
+    pub fn begin(store: StoreMaintenance) -> Result<Self, TransferError> {
+        Ok(Self { receiver: store.receive()?, store, tally: Tally::default() })
+    }
+
+    /// Adds the next row.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn add(&mut self, row: &Row) -> Result<(), TransferError> {
+        let pair = keys::encode_row(row);
+        self.tally.add(&pair.0, &pair.1);
+        self.receiver.put(pair)
+    }
+
+    /// Adds the tables and the [marker](crate::Reader::etcd_marker), and reads the state back.
+    ///
+    /// # Errors
+    /// The state cannot be written or read.
+    pub fn finish(
+        mut self,
+        tables: &Tables,
+        marker: i64,
+        applied: LogId,
+        revision: i64,
+    ) -> Result<ReceivedState, TransferError> {
+        keys::encode_tables(tables).into_iter().try_for_each(|pair| self.receiver.put(pair))?;
+        let kept = self.store.keep_etcd_marker(marker);
+        kept.map_err(|error| TransferError::Storage(error.to_string()))?;
+        let chain = HashChain::beginning(applied.index);
+        self.receiver.complete(applied, chain, self.tally, revision, |_| ())
+    }
+}

@@ -1,0 +1,90 @@
+//! What the crate for etcd's files needs beyond the API of a store: a view of the whole state, a way to build one,
+//! the encodings and costs of rows, and the rules and operations of a data directory. No other crate uses this.
+
+use std::path::Path;
+
+use kelson_api::Error;
+use kelson_api::command::AuthInfo;
+use kelson_api::command::command::Op;
+use kelson_api::etcdserverpb::AuthRoleGrantPermissionRequest;
+
+pub use crate::backend::dir::{
+    NOTE_FILE, PLACEHOLDER, has_current_member, has_etcd_log, has_etcd_snap, has_placeholder,
+    is_there, make_dir, names, replace_file, storage_uuid_in, sync_dir,
+};
+pub use crate::backend::disk_space::has_room_to_copy;
+pub use crate::backend::exchange::{exchange, is_fixed};
+pub use crate::backend::keys::{
+    Tables, decode_lease, encode_lease, parse_revision, revision_bytes,
+};
+pub use crate::backend::rollback::{
+    KELSON_FIELD, KELSON_LOG_DIR, RECORD_FILE, WindowRecord, check_etcd_has_not_written,
+    has_etcd_written, parse_log_name, unknown_writer,
+};
+pub use crate::base::row::{key_value_of, parse as parse_row};
+pub use crate::base::timeout::Timeout;
+use crate::base::types::{Fatal, WINDOW_END_MARK};
+pub use crate::base::types::{RESTORE_MARK, WINDOW_END, etcd_mark};
+pub use crate::build::{BuildError, REVISION_MAX, RowReceiver, StateBuilder, is_possible};
+pub use crate::mvcc::apply::TTL_MAX;
+use crate::mvcc::auth::check::{check_command, check_keys};
+pub use crate::mvcc::costs::KEY_BYTES;
+pub use crate::mvcc::hash::{append_row, is_hashed};
+pub use crate::mvcc::index::history_memory;
+pub use crate::mvcc::lease::{KEY_SET_BYTES, LEASE_BYTES, key_memory};
+use crate::mvcc::marker;
+use crate::mvcc::reader::Reader;
+pub use crate::mvcc::view::{StateView, ViewRows, next_revision_key};
+
+impl Reader {
+    /// Everything applied so far, without the rows that an unfinished compaction has yet to remove. Blocking.
+    ///
+    /// # Errors
+    /// The store was shut down, or cannot be read.
+    pub fn view(&self) -> Result<StateView, Fatal> {
+        StateView::for_etcd(&self.state)
+    }
+
+    /// As [`Self::view`], with the empty row at [`Self::etcd_marker`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn view_with_marker(&self) -> Result<StateView, Fatal> {
+        let mut view = self.view()?;
+        view.rows.marker = marker::load(self.state_dir())?;
+        Ok(view)
+    }
+
+    /// The tables of [`Self::view`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn tables(&self) -> Result<Tables, Fatal> {
+        Ok(StateView::of(&self.state)?.tables)
+    }
+
+    /// The directory `member/state`.
+    pub fn state_dir(&self) -> &Path {
+        &self.state.storage.state_dir.path
+    }
+
+    /// Checks a command against the present users and roles, as its application would.
+    ///
+    /// # Errors
+    /// The client lacks a permission.
+    pub fn check_permissions(&self, client: &AuthInfo, op: &Op) -> Result<(), Error> {
+        check_command(&self.state, client, op)?;
+        check_keys(&self.state, client, op)
+    }
+
+    /// Whether an etcd might keep a wider permission beside the one that this request grants.
+    pub fn etcd_may_not_narrow(&self, request: &AuthRoleGrantPermissionRequest) -> bool {
+        self.state.auth.read().etcd_may_not_narrow(request)
+    }
+
+    /// The index of the last entry that has ended the rollback windows; 0 = none.
+    pub fn rollback_windows_ended_at(&self) -> u64 {
+        let row = self.storage_uuid(WINDOW_END_MARK);
+        row.and_then(|row| row[..].try_into().ok()).map_or(0, u64::from_be_bytes)
+    }
+}
