@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use kelson_storage::etcd::EtcdFileError;
+use kelson_etcd_files::EtcdFileError;
 
 /// Why a file cannot be decrypted, although it may be whole.
 pub(super) const OTHER_KEY: &str = "it is encrypted for another key";

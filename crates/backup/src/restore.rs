@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
+use kelson_etcd_files::{Database, EtcdFileError};
 use kelson_kubernetes::{ObjectKey, Value};
 use kelson_storage::Position;
-use kelson_storage::etcd::{Database, EtcdFileError};
 
 use super::changes::{Catalog, RecoveryPoint, RecoveryPointError, RecoveryPoints};
 use super::choose::RestoreTarget;

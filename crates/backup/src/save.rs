@@ -3,7 +3,7 @@
 
 use std::io::Write;
 
-use kelson_storage::etcd::SnapshotFile;
+use kelson_etcd_files::SnapshotFile;
 use kelson_storage::{Position, Reader};
 use sha2::{Digest, Sha256};
 

@@ -5,8 +5,8 @@ use std::fs;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
+use kelson_etcd_files::Database;
 use kelson_storage::HashKv;
-use kelson_storage::etcd::Database;
 use sha2::{Digest, Sha256};
 
 use super::AfterBytes;

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kelson_etcd_files::{LogChange, RaftSnapshot, RollbackWindow, WindowEnd};
 use kelson_storage::Reader;
-use kelson_storage::etcd::{LogChange, RaftSnapshot, RollbackWindow, WindowEnd};
 use kelson_storage::log::{Log, LogCopy};
 use parking_lot::Mutex;
 

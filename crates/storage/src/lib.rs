@@ -12,14 +12,12 @@
 //! - `transfer`: sends the whole state to another member, and receives it.
 //! - `build`: builds a state from rows that come from outside the log.
 //! - `hooks`: what the crate for etcd's files needs beyond the API of a store.
-//! - `etcd`: reads and writes etcd's files, and computes etcd's hashes of them.
 //! - `repair`: replaces a damaged state by that of another member.
 //! - `offline`: the state of a stopped member, for tools.
 
 mod backend;
 mod base;
 mod build;
-pub mod etcd;
 pub mod hooks;
 mod mvcc;
 pub mod offline;

@@ -5,5 +5,5 @@
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let file = std::env::temp_dir().join(format!("kelson-fuzz-{}", std::process::id()));
-    kelson_storage::etcd::fuzz_bolt(data, &file);
+    kelson_etcd_files::fuzz_bolt(data, &file);
 });

@@ -8,5 +8,5 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     if std::fs::create_dir_all(&dir).is_err() {
         return;
     }
-    kelson_storage::etcd::fuzz_wal(data, &dir);
+    kelson_etcd_files::fuzz_wal(data, &dir);
 });

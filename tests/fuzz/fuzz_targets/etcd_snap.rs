@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| kelson_storage::etcd::fuzz_snap(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| kelson_etcd_files::fuzz_snap(data));

@@ -283,7 +283,7 @@ pub struct SnapshotHeader {
     /// Size of the sender's files. Only `Repair` tells it.
     #[prost(uint64, tag = "5")]
     pub size_hint: u64,
-    /// Revision of the row that only the members that run etcd have (crates/storage/src/etcd/marker.rs);
+    /// Revision of the row that only the members that run etcd have (crates/etcd-files/src/marker.rs);
     /// 0 = there is none.
     #[prost(int64, tag = "6")]
     pub etcd_marker: i64,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
-use kelson_storage::etcd::{Database, DatabaseMetadata, SnapshotWriter};
+use kelson_etcd_files::{Database, DatabaseMetadata, SnapshotWriter};
 use kelson_storage::{AuthRows, LeaseRow, LeaseTimes, RevisionKey, Row, TableChange, TableOp};
 
 use super::block::{Block, ChangedRow};

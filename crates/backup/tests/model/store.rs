@@ -10,7 +10,7 @@ use kelson_api::Message;
 use kelson_api::command::Command;
 use kelson_api::command::command::Op;
 use kelson_api::mvccpb::KeyValue;
-use kelson_storage::etcd::{Database, EtcdFileError, ImportPlan, SnapshotFile, import};
+use kelson_etcd_files::{Database, EtcdFileError, ImportPlan, SnapshotFile, import};
 use kelson_storage::log::{DurableIndex, DurableIndexPublisher};
 use kelson_storage::{DataDir, LogId, Options, Reader, Store};
 

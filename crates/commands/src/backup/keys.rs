@@ -14,10 +14,10 @@ use kelson_api::mvccpb::KeyValue;
 use kelson_backup::changes::Catalog;
 use kelson_backup::{Repository, RestorePlan, Until, UtcTime};
 use kelson_client::CallError;
+use kelson_etcd_files::Database;
 use kelson_kubernetes::Value;
 use kelson_report::text::quoted;
 use kelson_storage::RevisionKey;
-use kelson_storage::etcd::Database;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 

@@ -8,10 +8,10 @@ use kelson_api::etcdserverpb::Member;
 use kelson_backup::changes::Catalog;
 use kelson_backup::{Parent, Record, Repository, RevisionBump};
 use kelson_config::Url;
+use kelson_etcd_files::Database;
 use kelson_raft::{Restore, RestoreError};
 use kelson_report::text::quoted;
 use kelson_storage::Position;
-use kelson_storage::etcd::Database;
 
 use super::args::{CLOUD_CREDENTIALS, REPOSITORY_FLAGS};
 use super::{catalog, point, setting};

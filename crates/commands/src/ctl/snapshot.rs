@@ -10,7 +10,7 @@ use clap::{Arg, Command, value_parser};
 use kelson_api::etcdserverpb::SnapshotRequest;
 use kelson_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson_client::{CallError, Client, raw_status_text};
-use kelson_storage::etcd::{DigestCheck, check_digest};
+use kelson_etcd_files::{DigestCheck, check_digest};
 use tonic::Status;
 
 use super::args::{command, group};

@@ -8,9 +8,9 @@ use clap::ArgMatches;
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
 use kelson_backup::{BackupName, RestorePlan, RestoreTarget, Until};
+use kelson_etcd_files::Database;
 use kelson_report::{fill, tables};
 use kelson_storage::Usage;
-use kelson_storage::etcd::Database;
 use tokio::runtime::Runtime;
 
 use super::{print, text, wants_json};
@@ -60,7 +60,7 @@ fn read(matches: &ArgMatches, runtime: &Runtime) -> Result<Usage, Box<dyn Error>
     if !path.is_dir() {
         return count(&sources::open_file(path, &std::env::temp_dir())?);
     }
-    if !path.join("member/identity").try_exists()? || kelson_storage::etcd::is_etcd_dir(path) {
+    if !path.join("member/identity").try_exists()? || kelson_etcd_files::is_etcd_dir(path) {
         return count(&Database::open(&path.join("member/snap/db"))?);
     }
     refuse_root_for_others(path, "member/identity")?;

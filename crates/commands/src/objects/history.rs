@@ -8,8 +8,8 @@ use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
 use kelson_backup::changes::TimeIndexEntry;
 use kelson_backup::{Repository, RestorePlan};
+use kelson_etcd_files::Database;
 use kelson_storage::RevisionKey;
-use kelson_storage::etcd::Database;
 
 /// A snapshot, and what else is known about its revisions.
 pub(crate) struct History {

@@ -3,9 +3,9 @@
 use futures::future::join_all;
 use kelson_client::{Address, Connector, TlsOptions};
 use kelson_config::{Config, TlsSettings};
+use kelson_etcd_files::Release;
 use kelson_net::dial::Dialer;
 use kelson_report::text::shortened;
-use kelson_storage::etcd::Release;
 use serde::Deserialize;
 
 use super::answers::{Answers, Stop};

@@ -7,10 +7,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use kelson_config::{Config, TlsSettings};
+use kelson_etcd_files::{OutsideLog, Takeover, V2_KEYS_ADVICE, is_etcd_dir, v2_keys_in};
 use kelson_net::dial::Dialer;
 use kelson_net::tls::{ServerTls, TlsError};
 use kelson_storage::check_movable;
-use kelson_storage::etcd::{OutsideLog, Takeover, V2_KEYS_ADVICE, is_etcd_dir, v2_keys_in};
 use rustix::fs::{Access, FlockOperation, access, flock};
 use rustix::io::Errno;
 

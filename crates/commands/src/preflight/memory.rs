@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kelson_config::groups::Groups;
 use kelson_config::{Config, memory};
+use kelson_etcd_files::Database;
 use kelson_report::text::human;
-use kelson_storage::etcd::Database;
 
 use super::answers::Answers;
 use super::pages::Metrics;

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use kelson_config::{Config, show_duration};
+use kelson_etcd_files::{QuotaRule, RollbackWindow};
 use kelson_report::text::human;
-use kelson_storage::etcd::{QuotaRule, RollbackWindow};
 use kelson_storage::{DiskSpace, volume_bytes};
 
 use super::answers::Answers;

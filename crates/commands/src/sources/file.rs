@@ -6,7 +6,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;
-use kelson_storage::etcd::{Database, DigestCheck, check_digest};
+use kelson_etcd_files::{Database, DigestCheck, check_digest};
 
 use crate::interrupt::Scratch;
 

@@ -8,8 +8,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kelson_etcd_files::Database;
 use kelson_report::text::human;
-use kelson_storage::etcd::Database;
 
 use crate::interrupt::Scratch;
 use crate::live::Live;

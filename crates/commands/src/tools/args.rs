@@ -8,7 +8,7 @@ use clap::builder::PossibleValuesParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use kelson_config::FlagValue as _;
-use kelson_storage::etcd::QuotaRule;
+use kelson_etcd_files::QuotaRule;
 
 use super::{BAD_ARGUMENTS, CalledAs, command_first, print};
 

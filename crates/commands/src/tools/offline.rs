@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::ArgMatches;
+use kelson_etcd_files::Database;
 use kelson_report::text::quoted;
-use kelson_storage::etcd::Database;
 use kelson_storage::log::{LogOptions, verify};
 use kelson_storage::offline::{StoppedMember, open_stopped};
 use kelson_storage::{HashKv, Imported, OpenError, StoreMaintenance};

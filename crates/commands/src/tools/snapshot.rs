@@ -13,13 +13,13 @@ use kelson_api::etcdserverpb::Member;
 use kelson_api::mvccpb::KeyValue;
 use kelson_backup::REVISION_BUMP;
 use kelson_config::{Config, FlagValue as _, Url, parse_members};
-use kelson_raft::{Export, HandBack, Restore, RestoreError};
-use kelson_report::text::quoted;
-use kelson_storage::Imported;
-use kelson_storage::etcd::{
+use kelson_etcd_files::{
     Database, DigestCheck, EXPORT_PART_DIR, EtcdFileError, EtcdVersion, OutsideLog, QuotaRule,
     check_digest,
 };
+use kelson_raft::{Export, HandBack, Restore, RestoreError};
+use kelson_report::text::quoted;
+use kelson_storage::Imported;
 use kelson_storage::offline::StoppedMember;
 use serde_json::Value;
 

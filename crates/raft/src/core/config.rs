@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kelson_etcd_files::OutsideLog;
 use kelson_storage::Identity;
-use kelson_storage::etcd::OutsideLog;
 use kelson_storage::log::{Disk, DoneCallback, Log};
 use openraft::{Config, SnapshotPolicy};
 use tokio::sync::watch;

@@ -3,7 +3,7 @@
 
 use std::error::Error;
 
-use kelson_storage::etcd::{EtcdFileError, ImportError};
+use kelson_etcd_files::{EtcdFileError, ImportError};
 use kelson_storage::log::LogError;
 use kelson_storage::{Fence, OpenError};
 

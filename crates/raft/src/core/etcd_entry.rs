@@ -9,7 +9,7 @@ use kelson_api::command::command::Op;
 use kelson_api::command::{Batch, Command, MembersChange};
 use kelson_api::etcdserverpb::Member;
 use kelson_api::peer::change_members_request::Change;
-use kelson_storage::etcd::{ConfChange, ConfChangeKind, EtcdPayload, RaftEntry, SnapshotMetadata};
+use kelson_etcd_files::{ConfChange, ConfChangeKind, EtcdPayload, RaftEntry, SnapshotMetadata};
 
 use crate::core::types::{Commands, Entry, Membership, Payload, Peer, storage_log_id};
 

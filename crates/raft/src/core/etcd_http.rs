@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use kelson_api::etcdserverpb::Member;
-use kelson_storage::etcd::parse_member;
+use kelson_etcd_files::parse_member;
 use tokio::task::JoinSet;
 use tonic::body::Body;
 

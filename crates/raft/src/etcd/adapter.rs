@@ -18,7 +18,7 @@ use kelson_api::peer::{
     ReadIndexRequest, SnapshotPart, SnapshotReply, TransferLeaderReply, TransferLeaderRequest,
     VoteReply, VoteRequest,
 };
-use kelson_storage::etcd::RaftEntry;
+use kelson_etcd_files::RaftEntry;
 use openraft::async_runtime::watch::WatchReceiver;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};

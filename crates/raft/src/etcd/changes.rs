@@ -8,7 +8,7 @@ use kelson_api::etcdserverpb::{HashKvRequest, Member};
 use kelson_api::peer::ChainRequest;
 use kelson_api::peer::change_members_request::Change;
 use kelson_api::peer::side_client::SideClient;
-use kelson_storage::etcd::{ConfChange, ConfChangeKind};
+use kelson_etcd_files::{ConfChange, ConfChangeKind};
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::link::EtcdLink;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use http::Method;
+use kelson_etcd_files::{CONF_CHANGE, RaftEntry};
 use kelson_storage::LogId;
-use kelson_storage::etcd::{CONF_CHANGE, RaftEntry};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use prost::Message as _;

@@ -2,7 +2,7 @@
 //! refusal: the client of a request that is dropped here gets a timeout from its etcd.
 
 use kelson_api::Error;
-use kelson_storage::etcd::{CONF_CHANGE, RaftEntry, RequestTranslator};
+use kelson_etcd_files::{CONF_CHANGE, RaftEntry, RequestTranslator};
 use openraft::errors::ClientWriteError;
 
 use super::link::{EtcdLink, in_time};

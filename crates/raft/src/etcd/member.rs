@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use http::{HeaderMap, HeaderValue};
-use kelson_storage::etcd::{Release, RequestTranslator};
+use kelson_etcd_files::{Release, RequestTranslator};
 use kelson_storage::log::Log;
 use kelson_storage::{Identity, Reader};
 use tokio::sync::watch;

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use http::{Method, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use kelson_storage::etcd::{RaftSnapshot, ScratchFile, receive_database};
+use kelson_etcd_files::{RaftSnapshot, ScratchFile, receive_database};
 use kelson_storage::{LogId, Reader, ReceivedState};
 use tonic::Status;
 use tonic::body::Body;

@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use kelson_api::etcdserverpb::Member;
+use kelson_etcd_files::Release;
 use kelson_storage::Identity;
-use kelson_storage::etcd::Release;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::core::connect::PeerConnector;

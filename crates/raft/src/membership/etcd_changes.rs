@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kelson_api::Error;
+use kelson_etcd_files::{RaftEntry, RequestTranslator};
 use kelson_storage::Reader;
-use kelson_storage::etcd::{RaftEntry, RequestTranslator};
 use kelson_storage::log::Log;
 use openraft::async_runtime::watch::WatchReceiver;
 

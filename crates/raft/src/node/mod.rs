@@ -25,7 +25,7 @@ use kelson_api::command::AuthInfo;
 use kelson_api::command::command::Op;
 use kelson_api::peer::donor_server::DonorServer;
 use kelson_api::peer::repair_server::RepairServer;
-use kelson_storage::etcd::{GivenUp, RollbackWindow};
+use kelson_etcd_files::{GivenUp, RollbackWindow};
 use kelson_storage::log::Log;
 use kelson_storage::{DataDir, Identity, Outcome, Reader};
 use openraft::async_runtime::watch::WatchReceiver;

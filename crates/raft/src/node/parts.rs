@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
-use kelson_storage::etcd::GivenUp;
+use kelson_etcd_files::GivenUp;
 use kelson_storage::log::Log;
 use kelson_storage::{DataDir, Identity, Reader};
 use openraft::async_runtime::watch::WatchReceiver;

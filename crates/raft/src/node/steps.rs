@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson_storage::etcd::{RollbackWindow, WindowEnd, close_window};
+use kelson_etcd_files::{RollbackWindow, WindowEnd, close_window};
 use kelson_storage::log::LogOptions;
 use kelson_storage::{Depth, Fence, Identity};
 

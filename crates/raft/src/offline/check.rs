@@ -5,8 +5,8 @@ use std::io;
 use std::path::Path;
 
 use kelson_api::nested::decode_batch;
+use kelson_etcd_files::EtcdFileError;
 use kelson_storage::OpenError;
-use kelson_storage::etcd::EtcdFileError;
 use kelson_storage::log::{DumpedRecord, LogSummary, dump};
 
 use super::advice::REBUILD;

@@ -8,7 +8,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use kelson_api::etcdserverpb::Member;
-use kelson_storage::etcd::{
+use kelson_etcd_files::{
     Database, EtcdFileError, EtcdVersion, HandedBack, NewClusterSpec, Note, QuotaNeed, QuotaRule,
     RaftEntry, RaftSnapshot, Takeover, finish_hand_back, prepare_hand_back,
 };
@@ -89,13 +89,12 @@ pub fn export_within(
     let new_cluster =
         NewClusterSpec { identity, members: members.collect(), version: request.version };
     let check = |bytes| check_quota(&stopped.reader, quota, bytes);
-    let need =
-        kelson_storage::etcd::export_if(&stopped.reader, &new_cluster, &request.target, check)?;
+    let need = kelson_etcd_files::export_if(&stopped.reader, &new_cluster, &request.target, check)?;
     Ok((identity, need))
 }
 
 fn check_quota(reader: &Reader, quota: QuotaRule, bytes: u64) -> Result<QuotaNeed, ExportError> {
-    let members_flag = match Note::Quota.read(&reader) {
+    let members_flag = match Note::Quota.read(reader) {
         Err(_) if quota != QuotaRule::default() => None,
         noted => noted?,
     };
@@ -274,7 +273,7 @@ fn promises(
         )));
     }
     let (snapshot, membership, database) =
-        RaftSnapshot::with_database(&reader).map_err(OpenError::from)?;
+        RaftSnapshot::with_database(reader).map_err(OpenError::from)?;
     let membership = codec::decode_membership(membership).map_err(StartError::from)?;
     let is_moving = |moved: &Addresses| {
         counting(moved.clone(), reader)

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kelson_storage::etcd::{EtcdFiles, Takeover, WindowFiles};
+use kelson_etcd_files::{EtcdFiles, Takeover, WindowFiles};
 use kelson_storage::log::{Disk, FoundLog, LogOptions, LogSummary, RealDisk};
 use kelson_storage::{
     Addresses, Checkpoint, DataDir, Depth, DiskSpace, FoundState, Identity, LogId, OpenError,

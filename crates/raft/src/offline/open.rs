@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kelson_storage::etcd::{Takeover, close_window};
+use kelson_etcd_files::{Takeover, close_window};
 use kelson_storage::log::{FoundLog, Log};
 use kelson_storage::{
     Addresses, DataDir, Identity, LogId, OpenError, Reader, SoundState, Store, repair,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use kelson_api::etcdserverpb::Member;
-use kelson_storage::etcd::{
+use kelson_etcd_files::{
     Database, DigestCheck, EtcdFileError, ImportError, ImportPlan, ImportTarget, Release,
     check_digest, import_restored,
 };

@@ -15,10 +15,10 @@ use kelson_api::Message;
 use kelson_api::command::Batch;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::Member;
-use kelson_storage::LogId;
-use kelson_storage::etcd::{
+use kelson_etcd_files::{
     ConfState, DatabaseMetadata, EtcdLog, EtcdPayload, ImportPlan, RaftSnapshot, Release, V2Cluster,
 };
+use kelson_storage::LogId;
 
 use crate::core::codec;
 use crate::core::error::{SeedError, TakeoverError};

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kelson_api::etcdserverpb::Member;
-use kelson_storage::etcd::ImportTarget;
+use kelson_etcd_files::ImportTarget;
 use kelson_storage::log::{self, Log, LogOptions};
 use kelson_storage::{Identity, LogId};
 

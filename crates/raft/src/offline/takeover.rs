@@ -14,7 +14,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use kelson_storage::etcd::{
+use kelson_etcd_files::{
     ConfChangeKind, Database, DatabaseMetadata, EtcdEntry, EtcdLog, EtcdPayload, ImportPlan,
     Release, Takeover, V2_KEYS_ADVICE, current_database, import, read_wal, v2_keys,
 };

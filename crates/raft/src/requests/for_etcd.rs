@@ -2,8 +2,8 @@
 
 use kelson_api::Error;
 use kelson_api::command::Command;
+use kelson_etcd_files::{EtcdPayload, RaftEntry, RequestTranslator};
 use kelson_storage::Reader;
-use kelson_storage::etcd::{EtcdPayload, RaftEntry, RequestTranslator};
 
 use crate::core::etcd_entry::with_original;
 use crate::core::types::Commands;

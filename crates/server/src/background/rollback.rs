@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson_storage::etcd::RollbackWindow;
+use kelson_etcd_files::RollbackWindow;
 
 use super::key_hashes::others;
 use crate::app::App;

@@ -3,7 +3,7 @@
 use kelson_api::peer::ReportRequest;
 use kelson_api::peer::side_client::SideClient;
 use kelson_config::limits::DEFAULT_QUOTA_BYTES;
-use kelson_storage::etcd::{Note, QuotaNeed, QuotaRule, SnapshotFile};
+use kelson_etcd_files::{Note, QuotaNeed, QuotaRule, SnapshotFile};
 use tonic::Status;
 
 use crate::app::App;

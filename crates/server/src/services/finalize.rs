@@ -33,7 +33,7 @@ impl RollbackWindow for FinalizeService {
         let caller =
             Admission::new(app).admit_unary(request.metadata(), request.extensions(), true)?;
         caller.require_admin().await?;
-        app.node.propose(kelson_storage::etcd::RollbackWindow::end_command()).await?.result?;
+        app.node.propose(kelson_etcd_files::RollbackWindow::end_command()).await?.result?;
         let reading =
             Duration::from_secs(app.reader.sizes().in_use.unsigned_abs() / READ_BYTES_PER_SECOND);
         let deadline = Instant::now() + END_TIMEOUT + reading.min(READ_TIMEOUT);

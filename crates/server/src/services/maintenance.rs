@@ -12,8 +12,8 @@ use kelson_api::etcdserverpb::{
     StatusResponse,
 };
 use kelson_config::version::ETCD_VERSION;
+use kelson_etcd_files::database_hash;
 use kelson_storage::StoreMaintenance;
-use kelson_storage::etcd::database_hash;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
@@ -34,7 +34,7 @@ impl MaintenanceService {
     }
 
     fn storage_version(&self) -> String {
-        kelson_storage::etcd::storage_version(self.app.reader.cluster_version().as_deref())
+        kelson_etcd_files::storage_version(self.app.reader.cluster_version().as_deref())
     }
 }
 

@@ -8,7 +8,7 @@ use kelson_api::etcdserverpb::Member;
 use kelson_api::peer::migration_server::{Migration, MigrationServer};
 use kelson_api::peer::side_client::SideClient;
 use kelson_api::peer::{ChainRequest, HandBackReply, HandBackRequest, VersionRequest};
-use kelson_storage::etcd::QuotaRule;
+use kelson_etcd_files::QuotaRule;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;

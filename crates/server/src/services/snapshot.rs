@@ -8,7 +8,7 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::SnapshotResponse;
-use kelson_storage::etcd::SnapshotFile;
+use kelson_etcd_files::SnapshotFile;
 use sha2::{Digest, Sha256};
 use tonic::Status;
 

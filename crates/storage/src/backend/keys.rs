@@ -415,7 +415,9 @@ impl Tables {
         let (&table, name) = key.split_first().ok_or(Malformed::Key)?;
         match table {
             META => return self.add_meta_pair(key, payload),
-            LEASE => self.leases.push(decode_lease(id_of(name)?.cast_signed(), payload)?),
+            LEASE => self
+                .leases
+                .push(decode_lease(id_of(name)?.cast_signed(), payload).ok_or(Malformed::Value)?),
             MEMBER => {
                 let member = Member::decode(payload).map_err(|_| Malformed::Value)?;
                 self.members.push(member);
@@ -548,13 +550,10 @@ pub fn encode_lease(row: &LeaseRow) -> Vec<u8> {
     StoredLease { id, ttl, remaining_ttl }.encode_to_vec()
 }
 
-/// The reverse of [`encode_lease`].
-pub fn decode_lease(id: i64, payload: &[u8]) -> Result<LeaseRow, Malformed> {
-    let stored = StoredLease::decode(payload).map_err(|_| Malformed::Value)?;
-    if stored.id != id {
-        return Err(Malformed::Value);
-    }
-    Ok(LeaseRow { id, ttl: stored.ttl, remaining_ttl: stored.remaining_ttl })
+/// The reverse of [`encode_lease`]. `None` if the bytes are no lease with this id.
+pub fn decode_lease(id: i64, payload: &[u8]) -> Option<LeaseRow> {
+    let stored = StoredLease::decode(payload).ok().filter(|stored| stored.id == id)?;
+    Some(LeaseRow { id, ttl: stored.ttl, remaining_ttl: stored.remaining_ttl })
 }
 
 /// Body of the fuzz target. It splits arbitrary bytes into a key and a value and decodes them. If

@@ -302,7 +302,7 @@ pub struct AuthRows {
 
 impl AuthRows {
     /// The auth revision; 1 if users and roles were never changed.
-    pub(crate) fn revision(&self) -> u64 {
+    pub fn revision(&self) -> u64 {
         self.revision.unwrap_or(FIRST_REVISION)
     }
 }

@@ -2,7 +2,7 @@
 //! the pages contradict each other. Otherwise an attacker could build a small file that takes hours
 //! to read.
 
-use kelson_storage::etcd::Database;
+use kelson_etcd_files::Database;
 
 const PAGE: usize = 4096;
 const BRANCH: u16 = 1;

@@ -6,8 +6,8 @@ use std::path::Path;
 use kelson_api::authpb::{Permission, UserAddOptions};
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::*;
+use kelson_etcd_files::{Database, ImportPlan, ImportTarget, SnapshotFile, import};
 use kelson_storage::Imported;
-use kelson_storage::etcd::{Database, ImportPlan, ImportTarget, SnapshotFile, import};
 
 use crate::support::{Fixture, put_op};
 

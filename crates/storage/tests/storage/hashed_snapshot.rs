@@ -6,8 +6,8 @@ use std::path::Path;
 
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::CompactionRequest;
+use kelson_etcd_files::{Database, SnapshotFile};
 use kelson_storage::HashKv;
-use kelson_storage::etcd::{Database, SnapshotFile};
 
 use crate::support::{Fixture, delete_op, put_op};
 
@@ -60,16 +60,15 @@ fn a_compaction_and_writes_meanwhile_change_neither_file_nor_hash() {
     let before = state.reader.hash_kv(0).expect("a hash");
     let reader = state.reader.clone();
     let mut is_first = true;
-    let (file, hash, _) = reader
-        .hashed_snapshot(|_| {
-            if std::mem::take(&mut is_first) {
-                state.ok(put_op("key5", "later"));
-                let revision = before.hash_revision + 1;
-                state.ok(Op::Compaction(CompactionRequest { revision, physical: false }));
-            }
-            Ok(())
-        })
-        .expect("readable");
+    let (file, hash, _) = SnapshotFile::hashed(&reader, |_| {
+        if std::mem::take(&mut is_first) {
+            state.ok(put_op("key5", "later"));
+            let revision = before.hash_revision + 1;
+            state.ok(Op::Compaction(CompactionRequest { revision, physical: false }));
+        }
+        Ok(())
+    })
+    .expect("readable");
     assert_eq!(hash, before);
     assert_eq!(hash_of(file, &path), hash);
     state.wait_for_compaction();

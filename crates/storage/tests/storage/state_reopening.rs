@@ -66,7 +66,7 @@ fn answers_do_not_depend_on_reopening() {
 
 #[test]
 fn notes_have_these_files() {
-    use kelson_storage::etcd::Note;
+    use kelson_etcd_files::Note;
     let dir = tempfile::tempdir().expect("a directory");
     let member = dir.path().join("member");
     std::fs::create_dir(&member).expect("creates");

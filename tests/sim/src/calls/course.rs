@@ -9,8 +9,8 @@ use std::mem::ManuallyDrop;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use kelson_etcd_files::SnapshotFile;
 use kelson_raft::{Restore, restore};
-use kelson_storage::etcd::SnapshotFile;
 use kelson_storage::{ReceivedState, StateSender, StoreMaintenance};
 
 use super::inject::{BEGIN, END};

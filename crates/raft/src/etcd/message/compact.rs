@@ -2,7 +2,7 @@
 //! only the entries and the commit index.
 
 use bytes::{Buf, BytesMut};
-use kelson_storage::etcd::RaftEntry;
+use kelson_etcd_files::RaftEntry;
 use prost::Message as _;
 
 use super::{Kind, MESSAGE_BYTES_MAX, Message};

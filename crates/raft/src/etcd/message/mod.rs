@@ -6,7 +6,7 @@ mod compact;
 use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Body;
-use kelson_storage::etcd::{RaftEntry, RaftSnapshot};
+use kelson_etcd_files::{RaftEntry, RaftSnapshot};
 use prost::Message as _;
 
 use compact::CompactStream;
@@ -190,8 +190,7 @@ pub fn fuzz(data: &[u8]) {
     assert_eq!(again.as_ref(), Ok(&Some(message.clone())));
     let mut members = crate::core::etcd_entry::MembersAt::default();
     for entry in message.entries {
-        if let Ok(payload) = kelson_storage::etcd::RequestTranslator::default().translate(1, &entry)
-        {
+        if let Ok(payload) = kelson_etcd_files::RequestTranslator::default().translate(1, &entry) {
             drop(members.payload(payload, Some(entry)));
         }
     }
@@ -199,7 +198,7 @@ pub fn fuzz(data: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use kelson_storage::etcd::{ConfChange, ConfChangeKind};
+    use kelson_etcd_files::{ConfChange, ConfChangeKind};
 
     use super::*;
 

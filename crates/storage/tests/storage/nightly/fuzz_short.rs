@@ -15,8 +15,8 @@ use kelson_api::etcdserverpb::{
     AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
     LeaseRevokeRequest, PutRequest,
 };
+use kelson_etcd_files::{RaftSnapshot, SnapshotFile};
 use kelson_storage::StoreMaintenance;
-use kelson_storage::etcd::{RaftSnapshot, SnapshotFile};
 use kelson_storage::log::{SimDisk, fuzz_segment};
 
 use crate::log_support::*;
@@ -189,7 +189,7 @@ fn no_old_store_makes_the_reader_of_etcds_members_panic() {
     run(|random| {
         let mut bytes = if random.bool() { good.to_vec() } else { snapshot.encode_to_vec() };
         mutate(&mut bytes, random);
-        kelson_storage::etcd::fuzz_snap(&bytes);
+        kelson_etcd_files::fuzz_snap(&bytes);
     });
 }
 
@@ -233,13 +233,13 @@ fn no_bytes_make_the_reader_of_etcds_database_panic() {
     run(|random| {
         if random.usize(..3) == 0 {
             let count = random.usize(..6000);
-            return kelson_storage::etcd::fuzz_bolt(&noise(random, count), &path);
+            return kelson_etcd_files::fuzz_bolt(&noise(random, count), &path);
         }
         let mut bytes = good.clone();
         for _ in 0..1 + random.usize(..4) {
             mutate(&mut bytes, random);
         }
-        kelson_storage::etcd::fuzz_bolt(&bytes, &path);
+        kelson_etcd_files::fuzz_bolt(&bytes, &path);
     });
 }
 
@@ -254,7 +254,7 @@ fn no_bytes_make_the_reader_of_etcds_log_panic() {
         for position in (0..bytes.len()).step_by(2 + random.usize(..9)) {
             bytes[position] = random.usize(..32) as u8;
         }
-        kelson_storage::etcd::fuzz_wal(&bytes, dir.path());
+        kelson_etcd_files::fuzz_wal(&bytes, dir.path());
     });
 }
 
@@ -297,7 +297,7 @@ fn no_request_makes_the_reader_of_etcds_log_panic() {
             log.push(entry.len() as u8);
             log.extend_from_slice(&entry);
         }
-        kelson_storage::etcd::fuzz_wal(&log, dir.path());
+        kelson_etcd_files::fuzz_wal(&log, dir.path());
     });
 }
 

@@ -13,7 +13,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use kelson_api::etcdserverpb::{AuthRoleAddRequest, AuthUserAddRequest, Member};
 use kelson_api::{Message, command::command::Op};
-use kelson_storage::etcd::{
+use kelson_etcd_files::{
     Database, ImportPlan, NewClusterSpec, SnapshotFile, Takeover, export, import,
 };
 use kelson_storage::log::{Log, LogOptions};

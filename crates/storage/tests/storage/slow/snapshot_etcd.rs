@@ -17,8 +17,8 @@ use kelson_api::etcdserverpb::{
     AuthUserAddRequest, AuthUserGrantRoleRequest, CompactionRequest, LeaseGrantRequest, Member,
     PutRequest,
 };
+use kelson_etcd_files::{SnapshotFile, database_hash};
 use kelson_storage::Reader;
-use kelson_storage::etcd::{SnapshotFile, database_hash};
 use kelson_testkit::member;
 use serde_json::Value;
 use sha2::{Digest, Sha256};

@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kelson_api::etcdserverpb::Member;
-use kelson_raft::etcd_message::{CAMPAIGN_TRANSFER, Kind, Message};
-use kelson_random::Rng;
-use kelson_storage::etcd::{
+use kelson_etcd_files::{
     CONF_CHANGE, ConfChange, ConfChangeKind, EtcdPayload, RaftEntry, RequestTranslator,
 };
+use kelson_raft::etcd_message::{CAMPAIGN_TRANSFER, Kind, Message};
+use kelson_random::Rng;
 
 /// Ticks per election timeout. A leader sends a heartbeat at each tick.
 const ELECTION_TICKS: u64 = 10;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use kelson_api::Message as _;
 use kelson_api::etcdserverpb::Member;
+use kelson_etcd_files::{ConfChangeKind, RaftEntry};
 use kelson_raft::{MemberChange, Node};
 use kelson_random::Rng;
-use kelson_storage::etcd::{ConfChangeKind, RaftEntry};
 use parking_lot::Mutex;
 
 use super::etcd::{Etcd, Role, change};
