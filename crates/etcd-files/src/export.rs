@@ -80,23 +80,12 @@ fn exported(reader: &Reader, new_cluster: &NewClusterSpec) -> Result<SnapshotFil
 }
 
 /// Writes a data directory for etcd with everything that the reader sees. Removes what an
-/// interrupted export has left in the target. Blocking.
+/// interrupted export has left in the target. `check` gets the size of the database in bytes before anything is
+/// written, and its result is returned. Blocking.
 ///
 /// # Errors
-/// The target is not empty or cannot be written, or the state cannot be read.
-pub fn export(
-    reader: &Reader,
-    new_cluster: &NewClusterSpec,
-    target: &Path,
-) -> Result<(), OpenError> {
-    export_if(reader, new_cluster, target, |_| Ok(()))
-}
-
-/// As [`export`], if `check` accepts the size of the database in bytes. Returns its result.
-///
-/// # Errors
-/// As [`export`], or that of `check`, before anything is written.
-pub fn export_if<T, E: From<OpenError>>(
+/// That of `check`; or the target is not empty or cannot be written, or the state cannot be read.
+pub fn export<T, E: From<OpenError>>(
     reader: &Reader,
     new_cluster: &NewClusterSpec,
     target: &Path,
@@ -185,11 +174,12 @@ mod tests {
         fs::create_dir_all(part.join("snap")).expect("creates");
         fs::write(part.join("snap/db"), "half of it").expect("writes");
         let other = lock(&target, &part).expect("nobody else uses it");
-        let refused = export(&reader, &new_cluster, &target).expect_err("another export runs");
+        let refused = export(&reader, &new_cluster, &target, |_| Ok::<_, OpenError>(()))
+            .expect_err("another export runs");
         assert!(matches!(refused, OpenError::NotEmpty { .. }), "{refused}");
         assert!(part.join("snap/db").exists(), "left alone");
         drop(other);
-        export(&reader, &new_cluster, &target).expect("exports");
+        export(&reader, &new_cluster, &target, |_| Ok::<_, OpenError>(())).expect("exports");
         assert!(target.join("member/snap/db").exists() && !part.exists());
         store.shutdown();
     }

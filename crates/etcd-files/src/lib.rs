@@ -54,7 +54,7 @@ use kelson_storage::OpenError;
 
 pub use compose::SnapshotWriter;
 pub use database::{Compactions, Database, DatabaseStatus, DigestCheck, check_digest};
-pub use export::{EXPORT_PART_DIR, EtcdVersion, NewClusterSpec, export, export_if};
+pub use export::{EXPORT_PART_DIR, EtcdVersion, NewClusterSpec, export};
 #[doc(hidden)]
 pub use fuzz::restore as fuzz_restore;
 pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};

@@ -63,13 +63,13 @@ pub use node::{Ending, FailoverState, Node};
 pub use offline::check::{CheckReport, check};
 pub use offline::dump::{DecodedRecord, DumpError, decode_log};
 pub use offline::export::{
-    Export, ExportError, HandBack, NEWEST_RELEASE, export, export_within, exported_release,
-    hand_back, hand_back_within, keep_migrated_release, migrated_release,
+    Export, ExportError, HandBack, NEWEST_RELEASE, export, exported_release, hand_back,
+    keep_migrated_release, migrated_release,
 };
 pub use offline::readdress::readdress;
 pub use offline::recover::{bump_revision, make_survivor, replace_member};
 pub use offline::replay::replay_into;
-pub use offline::restore::{Restore, RestoreError, restore, restore_decompressed};
+pub use offline::restore::{Restore, RestoreError, restore};
 pub use offline::salvage::{Losses, salvage};
 pub use offline::survey::{PeerAnswer, Survey, ask_member, survey};
 pub use offline::takeover::{PreparedTakeover, prepare_takeover};
@@ -78,7 +78,6 @@ pub use peers::admit::disputed_revision;
 pub use peers::credentials::Credentials;
 pub use peers::link::PeerCounters;
 pub use peers::route::Route;
-pub use rollback::RollbackSettings;
 pub use snapshot::blocking_throttle::BlockingThrottle;
 pub use storage::last_request::last_request;
 pub use storage::status::{NodeCounters, Status};

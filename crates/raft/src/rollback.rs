@@ -22,24 +22,6 @@ const REST_FACTOR: u32 = 2;
 /// Bytes of entries that are read at a time.
 const READ_BYTES: usize = 4 << 20;
 
-/// What a member's settings say about its rollback window.
-#[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
-pub struct RollbackSettings {
-    /// Whether a takeover opens a window, and an open one stays.
-    pub is_enabled: bool,
-    /// The `--quota-backend-bytes` that etcd would get; 0 = none.
-    pub quota_flag: i64,
-}
-
-impl RollbackSettings {
-    /// See the fields.
-    #[must_use]
-    pub fn new(is_enabled: bool, quota_flag: i64) -> Self {
-        Self { is_enabled, quota_flag }
-    }
-}
-
 pub(crate) struct Rollback {
     pub(crate) window: Arc<RollbackWindow>,
     log: Log,
@@ -60,14 +42,14 @@ impl Rollback {
         log: &Log,
         reader: &Reader,
         vote: &Vote,
-        settings: RollbackSettings,
+        quota_flag: i64,
     ) -> Result<Arc<Self>, StartError> {
         let rollback = Self {
             window: Arc::new(window),
             log: log.clone(),
             reader: reader.clone(),
             member_id,
-            quota_flag: settings.quota_flag,
+            quota_flag,
             last_change: Mutex::new(0),
             renewal: Mutex::default(),
         };

@@ -154,9 +154,7 @@ pub(crate) fn carry_out(
             Some(Unfinished::new(part).map_err(|error| RestoreError::Unpack(error.to_string()))?);
         decompress(part)
     };
-    let done = kelson_raft::restore_decompressed(request, decompress, raise, &mut |done| {
-        progress.report(done)
-    });
+    let done = kelson_raft::restore(request, decompress, raise, &mut |done| progress.report(done));
     drop((progress, unfinished));
     let (identity, imported) = done.map_err(ToolError::new)?;
     let Imported { rows, revision, compacted, leases, users, .. } = imported;
@@ -244,8 +242,7 @@ fn export_in_place(
         ));
     }
     super::refuse_root_for_others(dir, "member/identity").map_err(ToolError::new)?;
-    let (done, need) =
-        kelson_raft::hand_back_within(dir, version, quota).map_err(ToolError::new)?;
+    let (done, need) = kelson_raft::hand_back(dir, version, quota).map_err(ToolError::new)?;
     let version = match version {
         "" => kelson_raft::exported_release(dir).map_err(ToolError::new)?,
         given => given.to_owned(),
@@ -308,8 +305,8 @@ fn export_member(
         target,
     };
     let _part = Unfinished::new(&request.target.join(EXPORT_PART_DIR)).map_err(ToolError::new)?;
-    let (identity, need) = kelson_raft::export_within(stopped, &request, quota_rule(matches))
-        .map_err(ToolError::new)?;
+    let (identity, need) =
+        kelson_raft::export(stopped, &request, quota_rule(matches)).map_err(ToolError::new)?;
     let list: Vec<String> = request
         .initial_cluster
         .iter()

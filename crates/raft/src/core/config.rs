@@ -82,6 +82,12 @@ pub struct NodeConfig {
     pub log_segment_bytes: u64,
     /// `--wal-dir`: the log directory of an etcd that used this data directory, if it is elsewhere.
     pub etcd_wal_dir: Option<PathBuf>,
+    /// Whether a takeover opens a rollback window, and an open one stays.
+    pub wants_window: bool,
+    /// The `--quota-backend-bytes` that etcd would get; 0 = none.
+    pub quota_flag: i64,
+    /// Whether the member keeps to its directory if that is moved. It holds a file open until the process ends.
+    pub pins_data_dir: bool,
     /// Opens the connections to other members.
     pub connect: PeerConnector,
     /// Tells the service manager that a long start makes progress.
@@ -124,6 +130,9 @@ impl NodeConfig {
             log_segment_bytes: 64 << 20,
             simulated: None,
             etcd_wal_dir: None,
+            wants_window: false,
+            quota_flag: 0,
+            pins_data_dir: false,
             connect: plain_connector(),
             start_report: Arc::new(|_| {}),
             standby: watch::Sender::new(None),

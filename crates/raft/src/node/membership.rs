@@ -113,13 +113,4 @@ impl Node {
         }
         inner.leadership_transfer.to(target).await
     }
-
-    /// If this member leads, passes leadership to a voter that runs etcd.
-    ///
-    /// # Errors
-    /// `NotLeader`, `BadLeaderTransferee` (no such voter is connected), `TimeoutLeaderTransfer`.
-    pub async fn move_leader_to_etcd(&self) -> Result<(), Error> {
-        let etcd = self.voters().into_iter().find(|voter| self.runs_etcd(*voter));
-        self.move_leader(etcd.ok_or(Error::BadLeaderTransferee)?).await
-    }
 }

@@ -51,14 +51,13 @@ use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
 use crate::membership::succession::Succession;
 use crate::membership::transfer::LeadershipTransfer;
-use crate::offline::gather::Lock;
 use crate::peers::link::PeerCounters;
 use crate::peers::{PeerChannel, Peers};
 use crate::requests::forward::Forwarder;
 use crate::requests::proposer::{Proposer, Urgency};
 use crate::requests::read_index::LeadershipCheck;
 use crate::requests::reads::ReadBarriers;
-use crate::rollback::{Rollback, RollbackSettings};
+use crate::rollback::Rollback;
 use crate::snapshot::Transfers;
 use crate::snapshot::donor::DonorService;
 use crate::snapshot::purge::Retention;
@@ -129,31 +128,15 @@ impl Node {
     /// [`Node::peer_routes`] to the others; use [`Node::ready`] to wait.
     ///
     /// The member runs until [`Node::shutdown`]. Dropping all handles does not stop it.
-    pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
-        Self::start_boxed(config, DataDir::lock, RollbackSettings::default())
-    }
-
-    /// The same with a rollback window and [`DataDir::lock_pinned`], for a process that runs one member.
-    pub fn start_with_rollback(
-        config: NodeConfig,
-        rollback: RollbackSettings,
-    ) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
-        Self::start_boxed(config, DataDir::lock_pinned, rollback)
-    }
-
     #[inline(never)]
-    fn start_boxed(
-        config: NodeConfig,
-        lock: Lock,
-        rollback: RollbackSettings,
-    ) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
+    pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
         // The body of an `async fn` would be compiled in each caller's crate, and openraft with it.
         Box::pin(async move {
             let volume =
                 config.simulated.is_none().then(|| kelson_storage::volume_bytes(&config.data_dir));
             let retention = Retention::keeping(config.snapshot_catchup_entries);
             let retention = retention.on_volume(volume.unwrap_or(u64::MAX));
-            Self::start_with(config, retention, lock, rollback).await
+            Self::start_with(config, retention).await
         })
     }
 
@@ -234,13 +217,8 @@ impl Node {
 
     /// Checks a refused call over [`Node::peer_channel`] for the notice that this member was
     /// removed from the cluster. A removed learner needs this: it never asks for votes, and no
-    /// leader contacts it.
-    pub fn check_refusal(&self, status: &tonic::Status) {
-        self.inner.peers.check_refusal(None, status);
-    }
-
-    /// The same, but a restored member ignores the notice of a member from before the restore.
-    pub fn check_refusal_by(&self, member: u64, status: &tonic::Status) {
+    /// leader contacts it. A restored member ignores the notice of a member from before the restore.
+    pub fn check_refusal(&self, member: u64, status: &tonic::Status) {
         self.inner.peers.check_refusal(Some(member), status);
     }
 
@@ -529,13 +507,6 @@ impl Node {
     /// Whether this member's disk is so full that it may soon accept no more entries.
     pub fn is_short_of_disk(&self) -> bool {
         self.inner.proposer.is_short_of_disk(&self.inner.reader)
-    }
-
-    /// Asks another member whether its disk is nearly full. `None` if it does not answer. Members
-    /// of older versions always have space.
-    pub async fn is_member_short_of_disk(&self, member: u64) -> Option<bool> {
-        let answer = self.inner.peers.link(member).describe(self.inner.election_timeout / 2).await;
-        answer.map(|answer| answer.short_of_disk)
     }
 
     /// Stops the member: waiting callers get `Stopped`, consensus ends, the state is checkpointed a

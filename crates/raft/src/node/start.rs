@@ -13,20 +13,16 @@ use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
 use crate::core::types::Peer;
 use crate::membership::sole_voter;
-use crate::offline::gather::Lock;
 use crate::requests::read_index;
-use crate::rollback::RollbackSettings;
 use crate::snapshot::purge::Retention;
 
 impl Node {
     pub(super) async fn start_with(
         config: NodeConfig,
         retention: Retention,
-        lock: Lock,
-        rollback: RollbackSettings,
     ) -> Result<(Node, Reader), StartError> {
         let openraft_config = config.openraft_config()?;
-        let opened = steps::open(&config, lock, rollback).await;
+        let opened = steps::open(&config).await;
         config.standby.send_replace(None);
         let Opened { files, first_start, is_forced, takeover, rollback } = opened?;
         let reader = files.reader.clone();

@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use kelson_etcd_files::{RollbackWindow, WindowEnd, close_window};
 use kelson_storage::log::LogOptions;
-use kelson_storage::{Depth, Fence, Identity};
+use kelson_storage::{DataDir, Depth, Fence, Identity};
 
 use super::{heal, repair};
 use crate::core::config::{NodeConfig, Standby};
 use crate::core::error::{StartError, TakeoverError};
 use crate::membership::join::{self, Asked, FirstStart};
-use crate::offline::gather::{Found, Lock, Reading, gather};
+use crate::offline::gather::{Found, Reading, gather};
 use crate::offline::open::{OpenedFiles, open_files, run_blocking};
 use crate::offline::takeover::{self, EtcdMember, PendingTakeover};
 use crate::plan::facts::{Cluster, Etcd, Id, Log, Others, Own};
 use crate::plan::{Loss, Plan, Refusal, Way, plan};
 use crate::requests::proposer::BYTES_IN_FLIGHT;
-use crate::rollback::{Rollback, RollbackSettings};
+use crate::rollback::Rollback;
 
 /// Pause between two rounds of questions of an empty member.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
@@ -38,18 +38,14 @@ pub(super) struct Opened {
 struct Start<'a> {
     config: &'a NodeConfig,
     reading: Reading,
-    settings: RollbackSettings,
     asked: Option<Asked>,
 }
 
-pub(super) async fn open(
-    config: &NodeConfig,
-    lock: Lock,
-    settings: RollbackSettings,
-) -> Result<Opened, StartError> {
+pub(super) async fn open(config: &NodeConfig) -> Result<Opened, StartError> {
     check_request_limit(config)?;
-    let reading = Reading { lock, wants_window: settings.is_enabled, depth: None };
-    let mut start = Start { config, reading, settings, asked: None };
+    let lock = if config.pins_data_dir { DataDir::lock_pinned } else { DataDir::lock };
+    let reading = Reading { lock, wants_window: config.wants_window, depth: None };
+    let mut start = Start { config, reading, asked: None };
     let mut taken = Vec::new();
     loop {
         let reading = start.reading;
@@ -142,9 +138,7 @@ impl Start<'_> {
                 return Ok(Some(Opened { first_start: Some(first_start), ..Opened::of(files) }));
             }
             Plan::Serve { forces, ends_window } => {
-                let settings = self.settings;
-                let serve =
-                    move |config: &NodeConfig| serve(config, found, forces, ends_window, settings);
+                let serve = move |config: &NodeConfig| serve(config, found, forces, ends_window);
                 return self.blocking(serve).await.map(Some);
             }
             Plan::Refuse(refusal) => return Err(self.refusal(&mut found, refusal)),
@@ -304,7 +298,6 @@ fn serve(
     mut found: Found,
     forces: bool,
     ends_window: bool,
-    settings: RollbackSettings,
 ) -> Result<Opened, StartError> {
     let files = found.open(config, forces)?;
     let OpenedFiles { data_dir, log, reader, vote, identity, .. } = &files;
@@ -335,7 +328,8 @@ fn serve(
             keep_etcd_out(config, &files);
         }
     }
-    let resume = |window| Rollback::resume(window, identity.member_id, log, reader, vote, settings);
+    let resume =
+        |window| Rollback::resume(window, identity.member_id, log, reader, vote, config.quota_flag);
     let rollback = window.map(resume).transpose()?;
     Ok(Opened { is_forced: forces, rollback, ..Opened::of(files) })
 }

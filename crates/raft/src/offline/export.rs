@@ -56,19 +56,11 @@ pub enum ExportError {
     Refused(String),
 }
 
-/// Writes the directory, whatever etcd's quota is. Blocks.
-///
-/// # Errors
-/// See [`ExportError`].
-pub fn export(stopped: &StoppedMember, request: &Export) -> Result<Identity, ExportError> {
-    Ok(export_within(stopped, request, QuotaRule::IGNORE)?.0)
-}
-
 /// Writes the directory, if the rule accepts its size. Blocks.
 ///
 /// # Errors
 /// See [`ExportError`].
-pub fn export_within(
+pub fn export(
     stopped: &StoppedMember,
     request: &Export,
     quota: QuotaRule,
@@ -89,7 +81,7 @@ pub fn export_within(
     let new_cluster =
         NewClusterSpec { identity, members: members.collect(), version: request.version };
     let check = |bytes| check_quota(&stopped.reader, quota, bytes);
-    let need = kelson_etcd_files::export_if(&stopped.reader, &new_cluster, &request.target, check)?;
+    let need = kelson_etcd_files::export(&stopped.reader, &new_cluster, &request.target, check)?;
     Ok((identity, need))
 }
 
@@ -118,20 +110,12 @@ pub enum HandBack {
 }
 
 /// Turns the directory of a stopped member into one for etcd `version`, such as `3.6`, with the same ids,
-/// vote and log, whatever etcd's quota is. An empty version is that of the cluster. Blocks.
+/// vote and log, if the rule accepts the size of etcd's database. An empty version is that of the cluster. Also
+/// returns what etcd needs, if this call has written its files. Blocks.
 ///
 /// # Errors
 /// See [`ExportError`].
-pub fn hand_back(data_dir: &Path, version: &str) -> Result<HandBack, ExportError> {
-    Ok(hand_back_within(data_dir, version, QuotaRule::IGNORE)?.0)
-}
-
-/// As [`hand_back`], if the rule accepts the size of etcd's database. Also returns what etcd needs, if this
-/// call has written its files.
-///
-/// # Errors
-/// See [`ExportError`].
-pub fn hand_back_within(
+pub fn hand_back(
     data_dir: &Path,
     version: &str,
     quota: QuotaRule,

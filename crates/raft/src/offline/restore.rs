@@ -85,29 +85,13 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Restores one member. Blocks. `progress` is called at intervals with what is done so far.
+/// Restores one member. `decompress` gets a directory for its file, which is removed in the end, and returns the
+/// path of the snapshot. `raise` gets that directory and the checked snapshot, and returns by how much the revision
+/// rises. `progress` is called at intervals with what is done so far. Blocks.
 ///
 /// # Errors
 /// See [`RestoreError`].
 pub fn restore(
-    request: &Restore,
-    progress: &mut dyn FnMut(Imported),
-) -> Result<(Identity, Imported), RestoreError> {
-    restore_decompressed(
-        request,
-        |_| Ok(request.snapshot.clone()),
-        |_, _| Ok(request.bump_revision),
-        progress,
-    )
-}
-
-/// Like [`restore`], with a snapshot that `decompress` makes. It gets a directory for the file, which is
-/// removed in the end, and returns the path. `raise` gets that directory and the checked snapshot, and returns by
-/// how much the revision rises. `request.snapshot` and `request.bump_revision` are not used.
-///
-/// # Errors
-/// See [`RestoreError`].
-pub fn restore_decompressed(
     request: &Restore,
     decompress: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
     raise: impl FnOnce(&Path, &Database) -> Result<Option<u64>, RestoreError>,

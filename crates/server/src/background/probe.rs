@@ -147,7 +147,7 @@ async fn ask(app: App, member: u64) -> u64 {
         }
         Ok(Err(_)) | Err(_) => {
             if let Ok(Err(refusal)) = &answer {
-                app.node.check_refusal_by(member, refusal);
+                app.node.check_refusal(member, refusal);
                 let reason = shortened(refusal.message().as_bytes());
                 // A new member applies the past of its cluster, in which another one may have its address.
                 // It may have caught up while it waited for the answer.

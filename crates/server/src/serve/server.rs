@@ -12,7 +12,7 @@ use kelson_api::command::{MemberPublish, command::Op};
 use kelson_config::{Config, TlsSettings, Url};
 use kelson_etcd_files::Note;
 use kelson_net::tls::ServerTls;
-use kelson_raft::{NO_DATA, Node, NodeConfig, RollbackSettings, Standby};
+use kelson_raft::{NO_DATA, Node, NodeConfig, Standby};
 use kelson_storage::{DefragmentError, Reader, StoreMaintenance};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -285,11 +285,9 @@ impl Server {
         let mut activity = Activity::new(config);
         activity.audit = Audit::open(config)
             .map_err(|error| ServeError::Audit(config.audit_log.clone(), error))?;
-        let rollback =
-            RollbackSettings::new(!config.rollback_window.is_zero(), config.quota_flag());
         let standby = self.standby.clone();
         let settings = NodeConfig { standby, ..node_config(config, dialer).await? };
-        let start = Node::start_with_rollback(settings, rollback);
+        let start = Node::start(settings);
         let started = self.consensus.run(start).await;
         let (node, reader) =
             started.inspect_err(|error| log_replacement_commands(config, error))?;

@@ -113,8 +113,7 @@ async fn start_first_member(
         advertise_peer_urls: vec![url],
         ..steady(dir.join("a"))
     };
-    let started =
-        Node::start_with(config.clone(), retention, DataDir::lock, Default::default()).await;
+    let started = Node::start_with(config.clone(), retention).await;
     let (node, reader) = started.expect("first start");
     serve(&node, listener);
     (node, reader, config)
@@ -387,10 +386,7 @@ async fn an_open_stream_ends_when_the_directory_proves_to_be_another() {
 async fn a_purged_log_restarts() {
     let dir = tempfile::tempdir().expect("make a directory");
     let config = steady(dir.path().join("data"));
-    let (node, _) =
-        Node::start_with(config.clone(), SHORT_RETENTION, DataDir::lock, Default::default())
-            .await
-            .expect("first start");
+    let (node, _) = Node::start_with(config.clone(), SHORT_RETENTION).await.expect("first start");
     write_until_purged(&node).await;
     let kept = node.log().last_id().index - node.log().purged().index;
     assert!(kept >= 20, "{kept} entries are kept for slow members");
