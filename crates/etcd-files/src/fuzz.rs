@@ -1,4 +1,4 @@
-//! The body of the fuzz target `etcd_restore`. It makes a snapshot file with correct checksums from
+//! The bodies of the fuzz targets. That of `etcd_restore` makes a snapshot file with correct checksums from
 //! arbitrary bytes, so that the code after the checks is reached. Then it runs all steps of
 //! `snapshot restore`: digest, status, hash, import, and the first opening of the imported state.
 //! Nothing may panic, and every state that was imported must open and have the content of the file.
@@ -15,10 +15,11 @@ use kelson_storage::log::DurableIndex;
 use kelson_storage::{DataDir, Options, RevisionKey, open};
 use sha2::Digest as _;
 
-use super::bolt;
 use super::database::{Database, DigestCheck, check_digest};
 use super::import::{ImportPlan, import};
+use super::requests::RequestTranslator;
 use super::snapshot::file_of;
+use super::{bolt, wal};
 
 /// Buckets that a file may have: those of etcd, and one unknown bucket.
 const BUCKETS: [&str; 11] = [
@@ -124,4 +125,36 @@ fn row(at: &mut RevisionKey, kind: u8, key: &[u8], value: &[u8]) -> (Vec<u8>, Ve
         value: Bytes::copy_from_slice(value),
     };
     (revision_bytes(*at, is_deletion), kv.encode_to_vec())
+}
+
+/// Fuzz target: reads arbitrary bytes as a database file. The second attempt puts a valid meta page
+/// in front, so that the code that reads the other pages is reached too.
+pub fn fuzz_bolt(data: &[u8], file: &Path) {
+    for bytes in [data.to_vec(), bolt::with_valid_meta(data)] {
+        if fs::write(file, bytes).is_err() {
+            return;
+        }
+        let Ok(database) = Database::open(file) else { continue };
+        let _ = database.status();
+        let _ = database.hash_kv(0);
+        let _ = database.metadata();
+        let _ = database.conf_state();
+        let _ = database.release();
+    }
+}
+
+/// Fuzz target: reads arbitrary bytes as a file of etcd's log. The second attempt adds record
+/// headers with correct checksums, and the third also wraps the bytes in entries, so that the
+/// decoders of records and entries are reached too.
+pub fn fuzz_wal(data: &[u8], dir: &Path) {
+    let file = dir.join("0000000000000000-0000000000000000.wal");
+    for bytes in [data.to_vec(), wal::with_valid_checksums(data), wal::with_valid_entries(data)] {
+        if fs::write(&file, bytes).is_err() {
+            return;
+        }
+        // Entries that the database already has take another path.
+        for position in [0, 4] {
+            let _ = wal::read(dir, position, RequestTranslator::with_cheap_hashes());
+        }
+    }
 }

@@ -9,7 +9,7 @@ use kelson_storage::hooks::{
 };
 use kelson_storage::put_memory;
 
-use super::Database;
+use super::database::Database;
 
 /// About so many keys are looked at, so that the estimate fits beside an etcd with little memory to spare.
 const SAMPLE_KEYS: u64 = 50_000;

@@ -27,67 +27,12 @@ use self::messages::{
 use super::metadata::parse_member;
 use super::names;
 use super::record::{CONF_CHANGE, ConfChangeRecord, NORMAL, RaftEntry};
+use crate::error::{PASSWORDS_MAX, TranslateError};
 
 /// Cost of the bcrypt hashes created here; etcd's default.
 const PASSWORD_COST: u32 = 10;
-/// Maximum number of passwords that are hashed here; each takes about 50 ms. Only etcd 3.4 logs
-/// passwords in plain text.
-const PASSWORDS_MAX: usize = 256;
 /// Shortest time of a lease with etcd's default election timeout. Unit: seconds.
 const LEASE_TTL_MIN: i64 = 2;
-
-/// Why an entry cannot be translated.
-#[derive(Debug, thiserror::Error)]
-pub enum TranslateError {
-    /// The request of the entry is malformed.
-    #[error("its request does not decode")]
-    Request(#[source] prost::DecodeError),
-    /// The transaction of the entry is malformed.
-    #[error("its transaction does not decode")]
-    Txn(#[source] prost::DecodeError),
-    /// A newer version of etcd wrote the request.
-    #[error("its request is of a kind that this version does not know")]
-    RequestKind,
-    /// The entry is neither a request nor a membership change.
-    #[error("entries of type {0} are not known")]
-    EntryKind(i32),
-    /// The membership change is malformed.
-    #[error("its change of members does not decode")]
-    ConfChange(#[source] prost::DecodeError),
-    /// The membership change is of an unknown kind.
-    #[error("a change of members of type {0} is not known")]
-    ConfChangeKind(i32),
-    /// The log has more passwords in plain text than are hashed here.
-    #[error(
-        "more than {PASSWORDS_MAX} passwords wait to be hashed: start etcd, let it catch up, and \
-         stop it in order"
-    )]
-    TooManyPasswords,
-    /// A password cannot be hashed.
-    #[error("the password of user {user:?}: {source}")]
-    Password {
-        /// The user.
-        user: String,
-        /// Why.
-        source: bcrypt::BcryptError,
-    },
-    /// The path of a v2 request has no valid member id.
-    #[error("{text:?} is no member id")]
-    MemberId {
-        /// The text in place of the id.
-        text: String,
-        /// Why it is none.
-        source: std::num::ParseIntError,
-    },
-    /// What a member has published about itself is malformed.
-    #[error("the attributes of member {id:x}: {source}")]
-    Attributes {
-        /// Id of the member.
-        id: u64,
-        /// Why.
-        source: serde_json::Error,
-    },
-}
 
 /// The effect of an entry.
 #[derive(Clone, PartialEq, Debug)]

@@ -52,7 +52,8 @@ fn make_etcd(data_dir: &Path, last: &str) {
     let member = Member { id: IDENTITY.member_id, peer_ur_ls, ..Member::default() };
     let new_cluster =
         NewClusterSpec { identity: IDENTITY, members: vec![member], version: Default::default() };
-    export(&state.reader, &new_cluster, data_dir).unwrap();
+    export(&state.reader, &new_cluster, data_dir, |_| Ok::<_, kelson_storage::OpenError>(()))
+        .unwrap();
 }
 
 /// Takes over the files of etcd, as a start does. Returns how many rows were already there, or

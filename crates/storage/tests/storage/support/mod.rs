@@ -2,7 +2,6 @@
 //! commands, and a simple model of the store.
 
 pub(crate) mod model;
-pub(crate) mod warnings;
 
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
