@@ -2,7 +2,6 @@
 
 /// Why the leader has changed. A log line with the field `event` has its name in the field `cause`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum EventCause {
     /// The host of the leader stopped answering.
     HostVanished,

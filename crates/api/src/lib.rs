@@ -9,13 +9,11 @@
 //! - `error`: etcd's errors, with their codes and texts.
 //! - `cause`: the causes of events.
 //! - `nested`: decodes transactions with a limit on their depth.
-//! - `order`: other names for the standard library's sorts.
 //! - `range`: the end of the range that a prefix stands for.
 
 mod cause;
 mod error;
 pub mod nested;
-pub mod order;
 mod range;
 #[cfg(feature = "rpc")]
 pub mod unary;
@@ -49,8 +47,5 @@ pub const ETCD_DESCRIPTORS: &[u8] = include_bytes!("generated/etcd_descriptors.b
 /// While a lease with this id exists, no other one expires. `kelson mirror` grants it in its target, where
 /// an expiry would add a revision that the source lacks.
 pub const MIRROR_LEASE: i64 = i64::from_be_bytes(*b"kelsonmi");
-
-/// A target whose `info!` lines count as debug lines, kept for programs that use it. Write `debug!` instead.
-pub const DEBUG_LOG: &str = "debug";
 
 pub use prost::Message;

@@ -16,8 +16,9 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use kelson_commands::{ctl, eprintln};
+use kelson_config::version;
 use kelson_config::{ConfigError, Invocation, LoadedConfig, Notice};
-use kelson_server::{logging, serve, version};
+use kelson_server::{logging, serve};
 
 fn main() -> ExitCode {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
@@ -55,7 +56,7 @@ fn main() -> ExitCode {
     let environment = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
     match kelson_config::load(&arguments, environment) {
         Ok(Invocation::Help) => print(&kelson_config::help_text()),
-        Ok(Invocation::Version) => print(&version::version_text_of(commands::COMMIT)),
+        Ok(Invocation::Version) => print(&version::version_text(commands::COMMIT)),
         Ok(Invocation::Run(loaded)) => match changed_variable(&loaded.notices) {
             Some(name) => refuse_bytes(name),
             None => run(*loaded),

@@ -41,9 +41,7 @@ async fn finalize(matches: &ArgMatches) -> Result<(), Failure> {
     let client = settings.client(None).await?;
     let reply = match client.until(settings.deadline()).call(FinalizeRequest {}).await {
         Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
-            return Err(Failure::error(
-                "an etcd or an older Kelson has answered: name another endpoint",
-            ));
+            return Err(Failure::error("an etcd has answered: name another endpoint"));
         }
         reply => reply.map_err(Failure::error)?,
     };

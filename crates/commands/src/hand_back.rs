@@ -37,7 +37,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
         .arg(version.value_parser(["3.5", "3.6", "3.7"]))
         .args(quota_flags())
         .args(connection_flags())
-        // Members of an older Kelson save the announcement with a checkpoint, which may take a minute.
+        // The member first measures etcd's database, which reads all data.
         .mut_arg("command-timeout", |arg| arg.default_value("2m"));
     let matches = command.get_matches_from(arguments);
     let runtime = end_on_signals().and_then(|()| tokio::runtime::Runtime::new());
@@ -65,9 +65,7 @@ async fn hand_back(matches: &ArgMatches) -> Result<(), Failure> {
     let reply = match client.until(settings.deadline()).call(request).await {
         Ok(reply) => reply,
         Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
-            return Err(Failure::error(
-                "an etcd or an older Kelson has answered: name another endpoint",
-            ));
+            return Err(Failure::error("an etcd has answered: name another endpoint"));
         }
         Err(error) => return Err(Failure::error(error)),
     };

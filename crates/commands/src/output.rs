@@ -1,7 +1,7 @@
 //! Standard output and standard error. The macros of the standard library panic if the reader is gone, as
 //! behind `| head`. These take their place in all later modules.
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 
 /// Writes to standard output. As in etcdctl, the process ends if the reader has exited.
 pub(crate) fn out(bytes: &[u8]) {
@@ -9,11 +9,6 @@ pub(crate) fn out(bytes: &[u8]) {
     if stdout.write_all(bytes).and_then(|()| stdout.flush()).is_err() {
         std::process::exit(1);
     }
-}
-
-/// Whether a person reads standard output. Scripts get the wording of earlier versions, which they may parse.
-pub(crate) fn is_for_person() -> bool {
-    std::io::stdout().is_terminal()
 }
 
 /// Writes to standard error. Without a reader the work goes on, so that the exit code is its own.

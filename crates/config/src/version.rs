@@ -13,14 +13,9 @@ pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";
 pub const KELSON_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The text of `--version`: the four lines of etcd, which scripts parse, then Kelson's own version.
+/// The binary passes the commit in, so that a new commit does not recompile this crate.
 #[must_use]
-pub fn version_text() -> String {
-    version_text_of(None)
-}
-
-/// The same with the commit. The binary passes it in, so that a new commit does not recompile this crate.
-#[must_use]
-pub fn version_text_of(commit: Option<&str>) -> String {
+pub fn version_text(commit: Option<&str>) -> String {
     format!(
         "etcd Version: {ETCD_VERSION}\nGit SHA: {}\nGo Version: {}\nGo OS/Arch: {}/{}\n\
          Kelson Version: {KELSON_VERSION}\n",
@@ -48,7 +43,7 @@ mod tests {
 
     #[test]
     fn version_text_has_the_four_lines_scripts_cut_up() {
-        let text = version_text();
+        let text = version_text(None);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], format!("etcd Version: {ETCD_VERSION}"));
         assert!(lines[1].starts_with("Git SHA: "));

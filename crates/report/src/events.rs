@@ -49,6 +49,9 @@ pub struct Event {
     /// The id of the member that it is about, if several members may tell it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub member: String,
+    /// The name of a [`kelson_api::EventCause`], or empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cause: String,
     /// The term of a new leader, or 0.
     pub term: u64,
     /// In a report, the names of the members that tell it.
@@ -71,23 +74,6 @@ impl Event {
     }
 }
 
-/// An event as its member keeps it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recorded {
-    /// What has happened.
-    #[serde(flatten)]
-    pub event: Event,
-    /// The name of a [`kelson_api::EventCause`], or empty.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub cause: String,
-}
-
-impl From<Event> for Recorded {
-    fn from(event: Event) -> Self {
-        Self { event, cause: String::new() }
-    }
-}
-
 /// The time, as events and reports have it.
 #[must_use]
 pub fn unix_ms() -> i64 {
@@ -95,12 +81,12 @@ pub fn unix_ms() -> i64 {
 }
 
 /// Adds an event. The most frequent kind makes room, so that a backup each minute pushes no election out.
-pub fn keep(events: &mut Vec<Recorded>, new: Recorded) {
+pub fn keep(events: &mut Vec<Event>, new: Event) {
     if events.len() >= EVENTS_MAX {
         let mut counts: HashMap<&str, usize> = HashMap::new();
-        events.iter().for_each(|it| *counts.entry(&it.event.code).or_default() += 1);
+        events.iter().for_each(|it| *counts.entry(&it.code).or_default() += 1);
         let most = counts.values().max();
-        let oldest = events.iter().position(|it| counts.get(&it.event.code[..]) == most);
+        let oldest = events.iter().position(|it| counts.get(&it.code[..]) == most);
         events.remove(oldest.unwrap_or(0));
     }
     events.push(new);
@@ -115,7 +101,7 @@ fn path_in(data_dir: &Path) -> PathBuf {
 pub struct Stored {
     /// The oldest first.
     pub events: Vec<Event>,
-    /// Those that are left out.
+    /// How many lines are left out.
     pub damaged_lines: usize,
 }
 
@@ -124,18 +110,16 @@ pub struct Stored {
 /// # Errors
 /// The file is there, and cannot be read.
 pub fn read(data_dir: &Path) -> io::Result<Stored> {
-    let (recorded, damaged_lines) = read_file(&path_in(data_dir))?;
-    Ok(Stored { events: recorded.into_iter().map(|it| it.event).collect(), damaged_lines })
+    read_file(&path_in(data_dir))
 }
 
-/// As [`read`], with the path of the file. Returns the events with their causes, and the number of
-/// damaged lines.
+/// As [`read`], with the path of the file.
 ///
 /// # Errors
 /// As there.
-pub fn read_file(path: &Path) -> io::Result<(Vec<Recorded>, usize)> {
+pub fn read_file(path: &Path) -> io::Result<Stored> {
     let mut file = match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((Vec::new(), 0)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Stored::default()),
         file => file?,
     };
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(READ_MAX)))?;
@@ -145,30 +129,30 @@ pub fn read_file(path: &Path) -> io::Result<(Vec<Recorded>, usize)> {
 }
 
 /// After a power loss, zeros may stand for what was appended, so they end a line, too.
-fn parse(bytes: &[u8]) -> (Vec<Recorded>, usize) {
+fn parse(bytes: &[u8]) -> Stored {
     let mut events = Vec::new();
     let mut damaged_lines = 0;
     for line in bytes.split(|byte| matches!(byte, b'\n' | 0)).filter(|line| !line.is_empty()) {
         // A text that Kelson has written is escaped already, so only its backslashes would change.
         let is_safe = |text: &str| shown(text.as_bytes()) == text.replace('\\', r"\\");
         let is_whole = |it: &Event| !it.code.is_empty() && is_safe(&it.code) && is_safe(&it.text);
-        match serde_json::from_slice::<Recorded>(line) {
-            Ok(recorded) if is_whole(&recorded.event) => keep(&mut events, recorded),
+        match serde_json::from_slice::<Event>(line) {
+            Ok(event) if is_whole(&event) => keep(&mut events, event),
             _ => damaged_lines += 1,
         }
     }
-    (events, damaged_lines)
+    Stored { events, damaged_lines }
 }
 
 /// Leaves a sentence about a restore or a recovery in the files of a stopped member.
 pub fn leave(data_dir: &Path, text: &str) {
-    if let Err(error) = append(&path_in(data_dir), &[Event::now(RESTORE, text).into()]) {
+    if let Err(error) = append(&path_in(data_dir), &[Event::now(RESTORE, text)]) {
         eprintln!("warning: `kelson events` will not tell this: {error}");
     }
 }
 
-/// Each begins with a line break, so that it never continues one that a crash has cut off.
-fn lines(events: &[Recorded]) -> Vec<u8> {
+/// Each event begins with a line break, so that it never continues one that a crash has cut off.
+fn lines(events: &[Event]) -> Vec<u8> {
     let line = |event| serde_json::to_string(event).expect("numbers and texts always serialize");
     events.iter().flat_map(|event| format!("\n{}", line(event)).into_bytes()).collect()
 }
@@ -177,19 +161,19 @@ fn lines(events: &[Recorded]) -> Vec<u8> {
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn write_file(path: &Path, events: &[Recorded]) -> io::Result<()> {
+pub fn write_file(path: &Path, events: &[Event]) -> io::Result<()> {
     if append(path, events)? > REPLACE_AT { shorten(path) } else { Ok(()) }
 }
 
 /// Returns the new size of the file.
-fn append(path: &Path, events: &[Recorded]) -> io::Result<u64> {
+fn append(path: &Path, events: &[Event]) -> io::Result<u64> {
     let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
     file.write_all(&lines(events))?;
     Ok(file.metadata()?.len())
 }
 
 fn shorten(path: &Path) -> io::Result<()> {
-    let (kept, _) = read_file(path)?;
+    let kept = read_file(path)?.events;
     let part = path.with_extension("part");
     let mut options = OpenOptions::new();
     let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&part)?;
@@ -204,31 +188,25 @@ mod tests {
 
     #[test]
     fn a_frequent_kind_pushes_no_rare_one_out() {
-        let mut events = vec![recorded(ELECTION, "rare")];
-        (0..2 * EVENTS_MAX).for_each(|at| keep(&mut events, recorded("backup", &at.to_string())));
-        let texts = [0, 1, EVENTS_MAX - 1].map(|at| &events[at].event.text[..]);
+        let mut events = vec![Event::now(ELECTION, "rare")];
+        (0..2 * EVENTS_MAX).for_each(|at| keep(&mut events, Event::now("backup", &at.to_string())));
+        let texts = [0, 1, EVENTS_MAX - 1].map(|at| &events[at].text[..]);
         assert_eq!((events.len(), texts), (EVENTS_MAX, ["rare", "501", "999"]));
     }
 
-    fn recorded(code: &str, text: &str) -> Recorded {
-        Event::now(code, text).into()
-    }
-
-    fn texts(parsed: (Vec<Recorded>, usize)) -> Vec<String> {
-        parsed.0.into_iter().map(|it| it.event.text).collect()
+    fn texts(parsed: Stored) -> Vec<String> {
+        parsed.events.into_iter().map(|it| it.text).collect()
     }
 
     #[test]
-    fn a_line_keeps_its_cause_and_older_versions_still_read_it() {
-        let written = [Recorded { cause: "leader-slow".to_owned(), ..recorded("a", "b") }];
-        assert_eq!(parse(&lines(&written)).0, written);
-        let older: Event = serde_json::from_slice(&lines(&written)).expect("an event");
-        assert_eq!(older, written[0].event);
+    fn a_line_keeps_its_cause() {
+        let written = [Event { cause: "leader-slow".to_owned(), ..Event::now("a", "b") }];
+        assert_eq!(parse(&lines(&written)).events, written);
     }
 
     #[test]
     fn a_line_that_is_cut_anywhere_costs_only_itself() {
-        let [one, two, three] = ["one", "tw\\ö\n", "three"].map(|it| lines(&[recorded("a", it)]));
+        let [one, two, three] = ["one", "tw\\ö\n", "three"].map(|it| lines(&[Event::now("a", it)]));
         for length in 0..two.len() {
             for rest in [&[][..], &[0; 9]] {
                 let bytes = [&one[..], &two[..length], rest, &three].concat();
@@ -240,10 +218,10 @@ mod tests {
 
     #[test]
     fn no_damage_brings_control_characters() {
-        assert_eq!(parse(br#"{"code":"a","text":"\u001b[2J"}"#).1, 1);
+        assert_eq!(parse(br#"{"code":"a","text":"\u001b[2J"}"#).damaged_lines, 1);
         let mut random = fastrand::Rng::with_seed(47);
         for _ in 0..10_000 {
-            let mut bytes = lines(&[recorded("a", "m1 \n leads"), recorded("b", "ä")]);
+            let mut bytes = lines(&[Event::now("a", "m1 \n leads"), Event::now("b", "ä")]);
             let at = random.usize(..bytes.len());
             bytes[at] = random.u8(..);
             assert!(!texts(parse(&bytes)).concat().contains(char::is_control));
@@ -254,11 +232,10 @@ mod tests {
     fn a_shortened_file_has_the_same_events() {
         let dir = tempfile::tempdir().expect("a directory");
         fs::create_dir(dir.path().join("member")).expect("a directory");
-        let many: Vec<_> = (0..600).map(|at| recorded("a", &at.to_string())).collect();
+        let many: Vec<_> = (0..600).map(|at| Event::now("a", &at.to_string())).collect();
         let size = append(&path_in(dir.path()), &many).expect("writes");
         shorten(&path_in(dir.path())).expect("writes");
-        let kept = Vec::from_iter(many[100..].iter().map(|it| it.event.clone()));
-        assert_eq!(read(dir.path()).expect("reads").events, kept);
+        assert_eq!(read(dir.path()).expect("reads").events, many[100..]);
         assert!(append(&path_in(dir.path()), &[]).expect("opens") < size);
     }
 }

@@ -7,7 +7,6 @@
 //! - `majority`: which members have the wrong data, from their hashes.
 //! - `events`: what has happened to a member, and the file that keeps it.
 //! - `model`: a report as JSON.
-//! - `causes`: the causes of the events in a report.
 //! - `fill`: what fills a store.
 //! - `timeline`: the events of all members in one order.
 //! - `tables`: lays a report out.
@@ -15,7 +14,6 @@
 //! - `findings`: what is wrong, derived from a report.
 //! - `views`: makes one report of those of several members.
 
-mod causes;
 pub mod events;
 mod fill;
 mod findings;
@@ -27,8 +25,7 @@ pub mod text;
 mod timeline;
 mod views;
 
-pub use causes::Causes;
 pub use fill::{fill, range_of};
 pub use findings::find;
 pub use timeline::timeline;
-pub use views::{combine, combine_with};
+pub use views::combine;

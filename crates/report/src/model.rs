@@ -91,7 +91,6 @@ pub struct State {
     pub unix_ms: i64,
     pub is_leader: bool,
     pub has_leader: bool,
-    /// 0 from earlier versions.
     pub term: u64,
     pub revision: i64,
     pub committed: u64,
@@ -142,7 +141,7 @@ pub struct State {
     /// One per second, the newest first.
     pub history: Vec<Sample>,
     pub load: Load,
-    /// The oldest first. Earlier versions have none.
+    /// The oldest first.
     pub events: Vec<Event>,
     /// For support: texts by file name.
     pub files: BTreeMap<String, String>,
@@ -329,9 +328,6 @@ pub struct Prefix {
     pub new_bytes_per_second: f64,
 }
 
-/// The error of a member that answers, but makes no reports.
-pub const OLDER_VERSION: &str = "it runs an older version";
-
 /// How [`Member::error`] begins if the member refuses the one that has made the report.
 pub const OTHER_INCARNATION: &str = "another incarnation of the cluster, at revision ";
 
@@ -347,10 +343,9 @@ impl Member {
         self.name.clone_from(&self.id);
         self.client_urls.clear();
         self.peer_urls.clear();
-        let is_fixed = self.error == OLDER_VERSION || self.disputed_revision().is_some();
         if self.error.contains(REPAIRING) {
             REPAIRING.clone_into(&mut self.error);
-        } else if !self.error.is_empty() && !is_fixed {
+        } else if !self.error.is_empty() && self.disputed_revision().is_none() {
             HIDDEN.clone_into(&mut self.error);
         }
         if let Some(state) = &mut self.state {
@@ -378,7 +373,7 @@ impl Member {
     /// Whether it has not answered the member that has made the report.
     #[must_use]
     pub fn is_silent(&self) -> bool {
-        self.state.is_none() && self.etcd_version.is_empty() && self.error != OLDER_VERSION
+        self.state.is_none() && self.etcd_version.is_empty()
     }
 }
 

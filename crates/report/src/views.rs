@@ -1,19 +1,12 @@
 //! Makes one report of those that several members have given. They differ while members cannot reach each
 //! other, and a member that is cut off takes all others for dead.
 
-use crate::causes::Causes;
 use crate::findings;
 use crate::model::{Member, Report};
 
 /// Returns the view that has a leader and the most members. It names those that run but are missing in it.
 #[must_use]
 pub fn combine(first: Report, others: Vec<Report>) -> Report {
-    combine_with(first, others, &Causes::default())
-}
-
-/// As [`combine`], with the causes that came beside the views.
-#[must_use]
-pub fn combine_with(first: Report, others: Vec<Report>, causes: &Causes) -> Report {
     let weight = |view: &Report| {
         let has_leader = view.states().any(|(_, state)| state.has_leader);
         (has_leader, view.states().count(), !view.is_restricted)
@@ -30,13 +23,13 @@ pub fn combine_with(first: Report, others: Vec<Report>, causes: &Causes) -> Repo
     }
     let is_cut_off = |member: &&mut Member| member.state.is_none() && running.contains(&member.id);
     best.members.iter_mut().filter(is_cut_off).for_each(|member| member.is_cut_off = true);
-    // Otherwise the findings stay those of the member, which may be of a newer version.
+    // An unchanged view keeps the findings of its member, which may be of a newer version.
     if named.is_some()
         || best.members.iter().any(|member| {
             member.is_cut_off || member.is_unreachable || !member.client_error.is_empty()
         })
     {
-        best.findings = findings::find(&best, causes);
+        best.findings = findings::find(&best);
     }
     best
 }
@@ -82,7 +75,7 @@ mod tests {
             served_by: reached[..1].to_owned(),
             ..Report::default()
         };
-        view.findings = findings::find(&view, &Causes::default());
+        view.findings = findings::find(&view);
         view
     }
 

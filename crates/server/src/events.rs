@@ -6,22 +6,20 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kelson_report::Causes;
-use kelson_report::events::{CRASH, RESTORE, Recorded, START, keep, read_file, write_file};
-pub use kelson_report::events::{Event, Stored, leave, read};
+use kelson_report::events::{CRASH, Event, RESTORE, START, keep, read_file, write_file};
 pub(crate) use kelson_report::events::{STOP, USERS, unix_ms};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::Notify;
 
-/// The oldest come first.
+/// The events of this member, the oldest first.
 struct Record {
-    all: Vec<Recorded>,
-    /// Those that the file lacks.
-    unwritten: Vec<Recorded>,
+    all: Vec<Event>,
+    /// The events that the file lacks.
+    unwritten: Vec<Event>,
 }
 
-/// There is one, as there is one log.
+/// A process has one record, as it has one log.
 static RECORD: Mutex<Record> = Mutex::new(Record { all: Vec::new(), unwritten: Vec::new() });
 static ADDED: Notify = Notify::const_new();
 
@@ -43,10 +41,10 @@ pub(crate) fn record(fields: &Map<String, Value>, is_trouble: bool) {
     let event = Event {
         is_trouble,
         member: text("member-id").to_owned(),
+        cause: text("cause").to_owned(),
         term: fields.get("term").and_then(Value::as_u64).unwrap_or(0),
         ..Event::now(text("event"), text("detail"))
     };
-    let event = Recorded { event, cause: text("cause").to_owned() };
     let Record { all, unwritten } = &mut *RECORD.lock();
     keep(all, event.clone());
     keep(unwritten, event);
@@ -55,24 +53,16 @@ pub(crate) fn record(fields: &Map<String, Value>, is_trouble: bool) {
 
 /// The events of this member, the oldest first.
 pub(crate) fn all() -> Vec<Event> {
-    RECORD.lock().all.iter().map(|it| it.event.clone()).collect()
-}
-
-/// The causes of the events of this member.
-pub(crate) fn causes() -> Causes {
-    Causes::of(&RECORD.lock().all)
+    RECORD.lock().all.clone()
 }
 
 /// Reads the events of earlier runs, and records the event of this start. Blocks.
 pub(crate) fn begin(member_dir: &Path, name: &str, id: u64) -> EventFile {
     let (file, earlier) = EventFile::open(member_dir);
-    let last = earlier.last().map(|it| it.event.clone());
+    let last = earlier.last().cloned();
     let is_end = |event: &Event| [STOP, RESTORE].contains(&&event.code[..]);
-    let is_orderly = earlier
-        .iter()
-        .map(|it| &it.event)
-        .rfind(|event| event.is_start() || is_end(event))
-        .is_none_or(is_end);
+    let is_orderly =
+        earlier.iter().rfind(|event| event.is_start() || is_end(event)).is_none_or(is_end);
     // The command has had no log of this member to write to.
     if let Some(Event { text, .. }) = last.filter(|event| event.code == RESTORE) {
         tracing::info!(detail = text, "the data of this member were restored");
@@ -87,8 +77,8 @@ pub(crate) fn begin(member_dir: &Path, name: &str, id: u64) -> EventFile {
     }
     let Record { all, unwritten } = &mut *RECORD.lock();
     // A takeover, or the election of an only voter, is told before the start that it is a part of.
-    if let Some(at) = unwritten.iter().position(|it| it.event.is_start()) {
-        unwritten[at].event.unix_ms = unwritten[0].event.unix_ms;
+    if let Some(at) = unwritten.iter().position(|it| it.is_start()) {
+        unwritten[at].unix_ms = unwritten[0].unix_ms;
         unwritten[..=at].rotate_right(1);
     }
     *all = earlier;
@@ -105,10 +95,10 @@ pub(crate) struct EventFile {
 }
 
 impl EventFile {
-    /// Also returns what it has.
-    fn open(member_dir: &Path) -> (Self, Vec<Recorded>) {
+    /// Also returns the events in the file.
+    fn open(member_dir: &Path) -> (Self, Vec<Event>) {
         let path = member_dir.join("events");
-        let earlier = read_file(&path).map(|(events, _)| events).unwrap_or_else(|error| {
+        let earlier = read_file(&path).map(|stored| stored.events).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read member/events; earlier events are not shown");
             Vec::new()
         });

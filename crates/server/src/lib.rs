@@ -26,17 +26,15 @@
 //! - `failpoints`: the HTTP endpoint that arms failpoints, in builds that have them.
 //! - `fuzz`: the bodies of the fuzz targets.
 //! - `serve`: starts all this, and stops it in order.
-//! - `former_paths`: what has moved, under its old name.
 
 pub mod activity;
 pub mod app;
-mod auth;
+pub mod auth;
 pub mod background;
 mod backups;
 pub mod events;
 #[cfg(feature = "failpoints")]
 pub mod failpoints;
-mod former_paths;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod gateway;
@@ -52,5 +50,4 @@ pub mod serve;
 pub mod services;
 pub mod watch;
 
-pub use former_paths::*;
 pub use net::{dial, direct, discovery, grpc_layer, listen, shutdown};

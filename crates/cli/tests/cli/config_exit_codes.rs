@@ -24,7 +24,7 @@ fn version_and_help_succeed_on_standard_output() {
     let version = run(&["--version"]);
     assert_eq!(version.status.code(), Some(0));
     let text = String::from_utf8(version.stdout).expect("text");
-    let first_line = format!("etcd Version: {}\nGit SHA: ", kelson_server::version::ETCD_VERSION);
+    let first_line = format!("etcd Version: {}\nGit SHA: ", kelson_config::version::ETCD_VERSION);
     assert!(text.starts_with(&first_line), "{text}");
     for argument in ["--help", "-h"] {
         let help = process::command().arg0("etcd").arg(argument).output().expect("runs");

@@ -12,7 +12,7 @@ use kelson_api::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, MemberPromoteRequest, PutRequest, RangeRequest,
     RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
 };
-use kelson_server::version::ETCD_VERSION;
+use kelson_config::version::ETCD_VERSION;
 use kelson_testkit::{eventually, free_port};
 use rustix::process::Signal;
 

@@ -95,26 +95,21 @@ pub(super) fn command() -> Command {
 }
 
 /// The flags of `prune` that count backups. The server has them with `backup-` in front.
-const KEEP_FLAGS: [(&str, &str, &str); 4] = [
-    ("keep", "backup-keep", "keep so many of the newest verified backups [default: 1]"),
-    ("keep-hourly", "backup-keep-hourly", "also keep the last backup of so many hours"),
-    ("keep-daily", "backup-keep-daily", "also keep the last backup of so many days in UTC"),
-    ("keep-weekly", "backup-keep-weekly", "also keep the last backup of so many weeks"),
+const KEEP_FLAGS: [(&str, &str); 4] = [
+    ("keep", "keep so many of the newest verified backups [default: 1]"),
+    ("keep-hourly", "also keep the last backup of so many hours"),
+    ("keep-daily", "also keep the last backup of so many days in UTC"),
+    ("keep-weekly", "also keep the last backup of so many weeks"),
 ];
 
 fn prune() -> Command {
-    let count = |(name, alias, help)| {
-        Arg::new(name)
-            .long(name)
-            .alias(alias)
-            .value_name("N")
-            .value_parser(value_parser!(usize))
-            .help(help)
+    let count = |(name, help)| {
+        Arg::new(name).long(name).value_name("N").value_parser(value_parser!(usize)).help(help)
     };
     let duration = |text: &str| {
         parse_long_duration(text).map_err(|_| "expected a time such as 12h, 30d or 8w")
     };
-    let rules = KEEP_FLAGS.map(|(name, ..)| name);
+    let rules = KEEP_FLAGS.map(|(name, _)| name);
     let command = Command::new("prune")
         .about(
             "Removes old backups and their changes. The newest good backup of each timeline stays.",
@@ -126,7 +121,6 @@ fn prune() -> Command {
         .arg(
             Arg::new("keep-for")
                 .long("keep-for")
-                .alias("backup-keep-for")
                 .value_name("TIME")
                 .value_parser(duration)
                 .help("also keep each recovery point that is younger than this"),
@@ -299,7 +293,6 @@ pub(crate) fn origin(command: Command) -> Command {
         .arg(
             Arg::new("timeline")
                 .long("timeline")
-                .alias("history-id")
                 .value_name("ID")
                 .help("only backups of this timeline, as `kelson backup list` names it"),
         )

@@ -24,7 +24,7 @@ pub(super) async fn now(matches: &ArgMatches) -> Result<String, Failure> {
                 return Ok(format!("made and verified {name} of timeline {timeline}\n"));
             }
             Ok(Err(CallError::Status(status))) => match status.code() {
-                Code::Unimplemented => "it is an etcd or an older Kelson".to_owned(),
+                Code::Unimplemented => "it is an etcd".to_owned(),
                 Code::FailedPrecondition | Code::Unavailable => status.message().to_owned(),
                 _ => return Err(Failure::error(format!("{endpoint}: {}", status.message()))),
             },

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use kelson_report::combine_with;
+use kelson_report::combine;
 use kelson_report::model::{Finding, Report};
 
 use super::opinions::{self, Kind, Opinions, Silence};
@@ -63,11 +63,11 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
 async fn ask_members(settings: &Settings, for_support: bool) -> Result<Report, Failure> {
     let mut opinions = opinions::ask(settings, for_support).await?;
     opinions.complete_views();
-    let Opinions { mut views, causes, mut silent, strangers } = opinions;
+    let Opinions { mut views, mut silent, strangers } = opinions;
     silent.retain(|silence| {
         !matches!(silence.kind, Kind::Etcd { .. }) && !strangers.contains(&silence.error)
     });
-    let mut report = combine_with(views.remove(0), views, &causes);
+    let mut report = combine(views.remove(0), views);
     if !strangers.is_empty() {
         let fix = "If these are meant to be separate, name the endpoints of one. Otherwise clients see different \
                data: stop them, and restore all members again with the same --initial-cluster, or keep one \
@@ -75,7 +75,7 @@ async fn ask_members(settings: &Settings, for_support: bool) -> Result<Report, F
         let title = "The endpoints belong to different clusters";
         report.findings.insert(0, urgent("clusters", title, strangers.join("; ") + ".", fix));
     }
-    // Otherwise a finding about a member explains them.
+    // A finding about a silent member already explains its silent address.
     if !report.members.iter().any(|member| member.is_silent()) {
         let fix = "Check the address, the firewall, and --listen-client-urls of that member.";
         report.findings.extend(silent.into_iter().map(|Silence { address, error, .. }| Finding {

@@ -19,7 +19,6 @@ use std::process::ExitCode;
 use clap::ArgMatches;
 use kelson_api::peer::ReportRequest;
 use kelson_client::{CallError, Client};
-use kelson_report::Causes;
 use kelson_report::model::Report;
 use tonic::Code;
 
@@ -56,8 +55,7 @@ fn wants_json(matches: &ArgMatches) -> bool {
 }
 
 /// The end of the error for a member that makes no reports.
-const NOT_KELSON: &str =
-    "is an etcd or an older Kelson: save a snapshot, and run `kelson inspect` on it";
+const NOT_KELSON: &str = "is an etcd: save a snapshot, and run `kelson inspect` on it";
 
 /// `endpoints` are those of the client.
 async fn fetch(
@@ -65,12 +63,9 @@ async fn fetch(
     client: &Client,
     endpoints: &str,
     for_support: bool,
-) -> Result<(Report, Causes), Failure> {
+) -> Result<Report, Failure> {
     match client.until(settings.deadline()).call(ReportRequest { for_support }).await {
-        Ok(reply) => {
-            let report = serde_json::from_slice(&reply.json).map_err(Failure::error)?;
-            Ok((report, Causes::read(&reply.json)))
-        }
+        Ok(reply) => serde_json::from_slice(&reply.json).map_err(Failure::error),
         Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
             Err(Failure::error(format!("{endpoints} {NOT_KELSON}")).of_kind(FailureKind::NotKelson))
         }

@@ -7,7 +7,6 @@ use futures::future::{OptionFuture, join_all};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::StatusRequest;
 use kelson_client::Client;
-use kelson_report::Causes;
 use kelson_report::model::{Member, Report};
 use tokio::time::timeout;
 
@@ -23,8 +22,6 @@ const SECOND_OPINION_TIME: Duration = Duration::from_secs(4);
 pub(super) struct Opinions {
     /// At least one, all of one cluster. Those of the endpoints come first, in their order.
     pub(super) views: Vec<Report>,
-    /// Those of the events in the views.
-    pub(super) causes: Causes,
     /// The addresses that have given no report.
     pub(super) silent: Vec<Silence>,
     /// For each endpoint that is not of the cluster of the first one, what shows that.
@@ -96,7 +93,7 @@ async fn ask_at(
     may_log_in: bool,
     for_support: bool,
     limit: Option<Duration>,
-) -> Result<(String, Report, Causes), Silence> {
+) -> Result<(String, Report), Silence> {
     let attempt = async |has_login: bool, for_support: bool| {
         let asked = async {
             let opened = settings.client_at(address, has_login).await;
@@ -128,24 +125,22 @@ async fn ask_at(
         (Err((failure, Kind::Unknown)), Some(answer)) if !is_refused(&failure) => answer,
         (first, _) => first,
     };
-    answer.map(|(report, causes)| (address.to_owned(), report, causes)).map_err(
-        |(failure, kind)| {
-            let (error, kind) = match connected {
-                Err(cause) if kind == Kind::Unknown => {
-                    use std::io::ErrorKind::{
-                        ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut,
-                    };
-                    let is_closed = matches!(
-                        cause.kind(),
-                        ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut
-                    );
-                    (format!("{address}: {cause}"), if is_closed { Kind::Closed } else { kind })
-                }
-                _ => (failure.text, kind),
-            };
-            Silence { address: address.to_owned(), error, kind }
-        },
-    )
+    answer.map(|report| (address.to_owned(), report)).map_err(|(failure, kind)| {
+        let (error, kind) = match connected {
+            Err(cause) if kind == Kind::Unknown => {
+                use std::io::ErrorKind::{
+                    ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut,
+                };
+                let is_closed = matches!(
+                    cause.kind(),
+                    ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut
+                );
+                (format!("{address}: {cause}"), if is_closed { Kind::Closed } else { kind })
+            }
+            _ => (failure.text, kind),
+        };
+        Silence { address: address.to_owned(), error, kind }
+    })
 }
 
 async fn etcd(settings: &Settings, client: &Client) -> Kind {
@@ -178,8 +173,8 @@ fn share_a_member(one: &Report, other: &Report) -> bool {
 
 impl Opinions {
     /// Returns what shows that the answer comes from another cluster than the first one.
-    fn add(&mut self, answer: Result<(String, Report, Causes), Silence>) -> Option<String> {
-        let (address, view, causes) = answer.map_err(|silence| self.silent.push(silence)).ok()?;
+    fn add(&mut self, answer: Result<(String, Report), Silence>) -> Option<String> {
+        let (address, view) = answer.map_err(|silence| self.silent.push(silence)).ok()?;
         let error = match self.views.first() {
             Some(first) if first.cluster_id != view.cluster_id => {
                 of_other_cluster(&address, &view.cluster_id, first)
@@ -190,7 +185,6 @@ impl Opinions {
             ),
             _ => {
                 self.views.push(view);
-                self.causes.add(causes);
                 return None;
             }
         };

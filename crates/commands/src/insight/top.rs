@@ -50,7 +50,7 @@ impl Screen {
                 written.map_err(|error| Failure::error(format!("{endpoints}: {error}")))?;
             return Ok(Self { report: None, most_written: written });
         }
-        let (report, _) = fetch(settings, client, &endpoints, false).await.map_err(|failure| {
+        let report = fetch(settings, client, &endpoints, false).await.map_err(|failure| {
             match failure.kind {
                 FailureKind::NotKelson => {
                     Failure::error(format!("{}. `kelson top writes` works there", failure.text))

@@ -39,7 +39,5 @@ impl Answers {
 
 fn line(answer: &str, subject: &str, text: impl Display) {
     let text = text.to_string().replace(char::is_control, " ");
-    let subject =
-        if subject == "way back" && crate::output::is_for_person() { "rollback" } else { subject };
     out(&format!("{answer:<5} {subject:<13} {text}\n"));
 }

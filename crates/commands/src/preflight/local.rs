@@ -58,7 +58,7 @@ pub(super) fn files(config: &Config, answers: &mut Answers) -> Result<PathBuf, S
     }
     answers.note(
         "backups",
-        "after the swap, a copy of member/snap/db cannot be restored: change each job that copies this file to \
+        "after the migration, a copy of member/snap/db cannot be restored: change each job that copies this file to \
          `etcdctl snapshot save`",
     );
     Ok(location)

@@ -21,7 +21,6 @@ use std::process::ExitCode;
 use clap::{Arg, ArgMatches, Command, value_parser};
 
 use crate::interrupt::end_on_signals;
-use crate::output::is_for_person;
 use crate::tools::out;
 use answers::{Answers, Stop};
 
@@ -73,12 +72,10 @@ pub fn run(arguments: &[String]) -> ExitCode {
     };
     let mut answers = Answers::default();
     let is_complete = runtime.block_on(check(&matches, &mut answers)).is_ok();
-    let noun = if is_for_person() { "migration" } else { "swap" };
-    let verb = if is_for_person() { "migrate" } else { "swap" };
     if answers.is_all_yes() {
-        out(&format!(
-            "\nThe {noun} will work. Save a snapshot, stop etcd, and start Kelson with the same settings.\n"
-        ));
+        out(
+            "\nThe migration will work. Save a snapshot, stop etcd, and start Kelson with the same settings.\n",
+        );
         return ExitCode::SUCCESS;
     }
     if answers.is_migrated {
@@ -86,7 +83,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
         return ExitCode::FAILURE;
     }
     let rest = if is_complete { "" } else { " The other checks need that." };
-    out(&format!("\nDo not {verb} yet: fix each NO, and run this command again.{rest}\n"));
+    out(&format!("\nDo not migrate yet: fix each NO, and run this command again.{rest}\n"));
     ExitCode::FAILURE
 }
 

@@ -81,15 +81,15 @@ fn disk(location: &Path, bytes: u64, has_window: bool, answers: &mut Answers) {
         let more = bytes + bytes / 2 + RollbackWindow::free_bytes_min(wanted_bytes) - wanted_bytes;
         let text = format!("the rollback window needs up to {} in all", human(needed + more));
         match (needed + more).checked_sub(free_bytes).filter(|lack| *lack > 0) {
-            None => answers.yes("way back", text),
+            None => answers.yes("rollback", text),
             Some(lack) => answers.note(
-                "way back",
+                "rollback",
                 format!("{text}. Free {}, or this member may give its window up", human(lack)),
             ),
         }
     } else if free_bytes < needed + bytes {
         answers.note(
-            "way back",
+            "rollback",
             "the export needs room for one more copy: delete member.etcd before it",
         );
     }
@@ -101,21 +101,21 @@ fn rollback(config: &Config, cluster: &Cluster, bytes: u64, has_window: bool, an
     if has_window {
         let length = show_duration(config.rollback_window);
         answers.yes(
-            "way back",
+            "rollback",
             format!("put etcd {release} back, until {length} after the last member is migrated. After that:"),
         );
     }
     answers.yes(
-        "way back",
+        "rollback",
         format!("kelson export --in-place --etcd-version {release} --data-dir {dir}"),
     );
     answers.yes(
-        "way back",
+        "rollback",
         format!("once all members run Kelson, a rollback begins with `kelson hand-back NAME --etcd-version {release}`"),
     );
     if let Ok(need) = QuotaRule::IGNORE.check(Some(config.quota_flag()), bytes) {
         answers.note(
-            "way back",
+            "rollback",
             format!(
                 "{need}. Kelson's quota counts compressed files, and so lets the data grow further"
             ),
@@ -126,6 +126,6 @@ fn rollback(config: &Config, cluster: &Cluster, bytes: u64, has_window: bool, an
             "Kelson keeps its log in {dir}, not in --wal-dir. Give the export --wal-dir {}",
             config.wal_dir
         );
-        answers.note("way back", text);
+        answers.note("rollback", text);
     }
 }

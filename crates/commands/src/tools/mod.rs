@@ -136,7 +136,7 @@ fn run_command(
         "completion" => complete(matches),
         _ => {
             out(&match called_as {
-                CalledAs::Kelson => version::version_text_of(commit),
+                CalledAs::Kelson => version::version_text(commit),
                 CalledAs::Etcdutl => tool_version("etcdutl"),
                 CalledAs::Etcdctl => tool_version("etcdctl"),
             });

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use kelson_api::EventCause;
 
 use super::Findings;
-use crate::causes::Causes;
 use crate::events::{CRASH, ELECTION, START};
 use crate::model::{Member, REPAIRING, Report, State};
 use crate::tables::duration;
@@ -134,7 +133,7 @@ impl Findings {
     }
 
     /// What a member has been through lately.
-    pub(super) fn past(&mut self, name: &str, state: &State, causes: &Causes) {
+    pub(super) fn past(&mut self, name: &str, state: &State) {
         let is_recent = |time: i64| (0..LATELY_MS).contains(&state.unix_ms.saturating_sub(time));
         let count = |code| {
             state.events.iter().filter(|it| it.code == code && is_recent(it.unix_ms)).count()
@@ -160,7 +159,9 @@ impl Findings {
         for (code, cause, title, fix) in FAILOVERS {
             let mut events =
                 state.events.iter().filter(|it| it.code == code && is_recent(it.unix_ms));
-            if let Some(event) = events.rfind(|it| cause.is_none_or(|cause| causes.is(it, cause))) {
+            if let Some(event) =
+                events.rfind(|it| cause.is_none_or(|cause| it.cause == cause.name()))
+            {
                 self.add("failover", false, title.to_owned(), format!("{}.", event.text), fix);
             }
         }

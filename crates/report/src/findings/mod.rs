@@ -9,9 +9,8 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use crate::causes::Causes;
 use crate::keys;
-use crate::model::{Finding, Member, OLDER_VERSION, Report, State};
+use crate::model::{Finding, Report, State};
 use crate::tables::{duration, size};
 
 const SLOW_SYNC_MS: f64 = 50.0;
@@ -46,7 +45,7 @@ struct Findings(Vec<Finding>);
 
 /// The urgent findings come first, and the remarks last.
 #[must_use]
-pub fn find(report: &Report, causes: &Causes) -> Vec<Finding> {
+pub fn find(report: &Report) -> Vec<Finding> {
     let mut found = Findings(keys::differences(report));
     let has_same_keys = found.0.is_empty();
     found.proxies(report);
@@ -62,7 +61,7 @@ pub fn find(report: &Report, causes: &Causes) -> Vec<Finding> {
         found.clock(report, member);
     }
     for (name, state) in report.states() {
-        found.past(name, state, causes);
+        found.past(name, state);
         found.storage(name, state);
         found.deadlines(name, state);
         found.lists(report, name, &state.load);
@@ -118,15 +117,8 @@ impl Findings {
                 fix,
             );
         }
-        let version = |member: &Member| match &member.state {
-            Some(state) => Some(state.version.clone()),
-            None => (member.error == OLDER_VERSION).then(|| "an older one".to_owned()),
-        };
-        if report.members.iter().filter_map(version).collect::<BTreeSet<_>>().len() > 1 {
-            let each = report
-                .members
-                .iter()
-                .filter_map(|member| Some(format!("{}: {}", member.name, version(member)?)));
+        if report.states().map(|(_, state)| &state.version).collect::<BTreeSet<_>>().len() > 1 {
+            let each = report.states().map(|(name, state)| format!("{name}: {}", state.version));
             let fix = "Finish the upgrade, one member at a time.";
             self.add(
                 "versions",
@@ -297,8 +289,7 @@ impl Findings {
             let fix = "Give all members the same --backup-to: a bucket, or a volume that all of them mount.";
             self.add("backup-repository", false, title, evidence, fix);
         }
-        // A leader of an earlier version does not tell that it is on duty.
-        if !(backups.on_duty || state.is_leader && backups.failing_seconds.is_none()) {
+        if !backups.on_duty {
             return;
         }
         if backups.gaps > 0 {

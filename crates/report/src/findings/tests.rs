@@ -1,8 +1,7 @@
 //! Each finding on a report that is made up for it.
 
 use super::*;
-use crate::events::Recorded;
-use crate::model::{Backups, Cut, Event, Prefix, Requests, Sample};
+use crate::model::{Backups, Cut, Event, Member, Prefix, Requests, Sample};
 
 /// The codes for three healthy members after a change of the report and of the leader.
 fn codes(change: impl FnOnce(&mut Report, &mut State)) -> String {
@@ -23,7 +22,7 @@ fn findings(change: impl FnOnce(&mut Report, &mut State)) -> Vec<Finding> {
     let mut leader = State { is_leader: true, ..state };
     change(&mut report, &mut leader);
     report.members[0].state = Some(leader);
-    find(&report, &Causes::default())
+    find(&report)
 }
 
 #[test]
@@ -274,23 +273,21 @@ fn without_a_leader_no_finding_tells_of_a_replaced_one() {
 }
 
 #[test]
-fn a_failover_is_known_by_its_cause_or_by_the_words_of_an_older_member() {
-    let titles = |code: &str, text: &str, cause: &str| {
-        let event = Event { code: code.to_owned(), text: text.to_owned(), ..Event::default() };
-        let causes = Causes::of(&[Recorded { event: event.clone(), cause: cause.to_owned() }]);
+fn a_failover_is_known_by_its_cause() {
+    let count = |code: &str, cause: &str| {
+        let event = Event { code: code.to_owned(), cause: cause.to_owned(), ..Event::default() };
         let mut found = Findings(Vec::new());
-        found.past("a", &State { events: vec![event], ..State::default() }, &causes);
-        Vec::from_iter(found.0.into_iter().map(|finding| finding.title))
+        found.past("a", &State { events: vec![event], ..State::default() });
+        found.0.len()
     };
-    for (code, cause, older) in [
-        ("election", "host-vanished", "b is elected, after the host of leader a stopped answering"),
-        ("leader-lost", "leader-crashed", "a refused connections, so an election began at once"),
-        ("hand-over", "leader-slow", "because it responds much more slowly than the others"),
-        ("hand-over", "leadership-avoided", "because it runs with --avoid-leadership"),
+    for (code, cause) in [
+        ("election", "host-vanished"),
+        ("leader-lost", "leader-crashed"),
+        ("hand-over", "leader-slow"),
+        ("hand-over", "leadership-avoided"),
     ] {
-        assert_eq!(titles(code, "other words", cause).len(), 1, "{cause}");
-        assert_eq!(titles(code, older, ""), titles(code, "other words", cause));
-        assert!(titles(code, "other words", "").is_empty());
-        assert!(titles(code, older, "a cause of a newer version").is_empty());
+        assert_eq!(count(code, cause), 1, "{cause}");
+        assert_eq!(count(code, ""), 0);
+        assert_eq!(count(code, "a cause of a newer version"), 0);
     }
 }

@@ -9,7 +9,7 @@ use kelson_api::Error;
 use kelson_api::command::{AuthInfo, Login};
 use kelson_api::peer::tokens_server::TokensServer;
 use kelson_config::Config;
-pub use kelson_net::token::TokenProvider;
+use kelson_net::token::TokenProvider;
 use kelson_raft::Node;
 use kelson_storage::{Reader, StoreMaintenance};
 

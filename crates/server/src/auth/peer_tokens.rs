@@ -12,7 +12,7 @@ use kelson_api::peer::tokens_server::{Tokens, TokensServer};
 use kelson_api::peer::{TokenReply, TokenRequest};
 use kelson_raft::Node;
 use kelson_storage::{Reader, StoreMaintenance};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 /// Longest wait for a member.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -76,9 +76,6 @@ pub(super) async fn fetch(node: &Node, reader: &Reader, token: &str) -> Result<(
 async fn ask(node: &Node, member: u64, token: &str) -> Option<TokenReply> {
     let mut client = TokensClient::new(node.peer_channel(member));
     let request = TokenRequest { token: token.to_owned() };
-    match tokio::time::timeout(TIMEOUT, client.look_up(request)).await.ok()? {
-        Ok(reply) => Some(reply.into_inner()),
-        // An older version.
-        Err(status) => (status.code() == Code::Unimplemented).then(TokenReply::default),
-    }
+    let reply = tokio::time::timeout(TIMEOUT, client.look_up(request)).await.ok()?.ok()?;
+    Some(reply.into_inner())
 }

@@ -11,11 +11,10 @@ use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_api::etcdserverpb::{AlarmRequest, AlarmType, HashKvResponse};
 use kelson_api::peer::side_client::SideClient;
 use kelson_api::peer::{ChainReply, ChainRequest};
-use kelson_report::majority::Tally;
+use kelson_report::majority::{Tally, replacement};
 use kelson_storage::HashKv;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::etcd_hashes::replacement;
 use super::key_hashes::{self, Poll, covers_only_keys, own_hash, peer_hash};
 use crate::app::App;
 

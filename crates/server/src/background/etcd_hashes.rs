@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use kelson_etcd_files::Note;
-use kelson_report::majority::Tally;
-pub use kelson_report::majority::{UNDECIDED, replacement};
+use kelson_report::majority::{Tally, UNDECIDED, replacement};
 use parking_lot::Mutex;
 
 use super::key_hashes::{Poll, others};

@@ -78,17 +78,8 @@ pub(super) fn others(app: &App) -> Vec<u64> {
 /// The hash of a member, if it can be compared with this member's.
 async fn comparable(app: &App, member: u64, ours: HashKv, as_etcd: bool) -> Option<u32> {
     let answer = peer_hash(app, member, ours.hash_revision, as_etcd).await?;
-    let is_of_our_kind =
-        !as_etcd || app.node.runs_etcd(member) || answer.metadata().contains_key(AS_ETCD);
-    let theirs =
-        Some(answer.get_ref()).filter(|it| it.compact_revision == ours.compact_revision)?;
-    if is_of_our_kind || theirs.hash == ours.hash {
-        return Some(theirs.hash);
-    }
-    // An older Kelson leaves out the row that only etcd has.
-    let plain = own_hash(app, ours.hash_revision, false).await?;
-    let hash = if theirs.hash == plain.hash { ours.hash } else { theirs.hash };
-    (plain.compact_revision == ours.compact_revision).then_some(hash)
+    let theirs = answer.get_ref();
+    (theirs.compact_revision == ours.compact_revision).then_some(theirs.hash)
 }
 
 /// The hash of this member's key space.

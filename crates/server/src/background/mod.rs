@@ -24,7 +24,6 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use kelson_config::Config;
-pub use kelson_report::majority;
 use tokio::task::JoinSet;
 
 use kelson_api::etcdserverpb::AlarmType;

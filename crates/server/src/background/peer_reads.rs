@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// The pause after a call to a member that has no watcher with `progress_notify`.
 const PAUSE_WITHOUT_LISTENERS: Duration = Duration::from_millis(20);
 
-/// The pause after a failed call. With etcd and with an older Kelson, each call fails.
+/// The pause after a failed call. Each call to an etcd fails.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 /// Copies the reads into one queue for each other member, so that a silent one delays nobody else. Runs

@@ -23,7 +23,7 @@ use super::{Lessor, RETRY_PAUSE};
 
 /// Pause before a member that has not answered is asked again.
 const ASK_PAUSE: Duration = Duration::from_millis(500);
-/// Longest delay of a stop. A successor of an earlier version never asks.
+/// Longest delay of a stop.
 const HEIR_WAIT: Duration = Duration::from_secs(2);
 /// Enough for 15 million leases. Unit: bytes.
 const REPLY_MAX: usize = 256 << 20;
@@ -111,6 +111,7 @@ impl Lessor {
             let asked = client.inherit(InheritRequest { term: promotion.term().0 });
             match timeout(self.app.limits.request_timeout, asked).await {
                 Ok(Ok(reply)) => return reply.into_inner(),
+                // An etcd has no such service.
                 Ok(Err(status)) if status.code() == Code::Unimplemented => break,
                 _ => sleep(ASK_PAUSE).await,
             }

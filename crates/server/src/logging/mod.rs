@@ -14,7 +14,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use kelson_api::DEBUG_LOG;
 use kelson_config::Config;
 use kelson_report::text::escape_as_json;
 use kelson_report::text::timestamp;
@@ -91,7 +90,7 @@ pub fn start(config: &Config) -> io::Result<()> {
     let rotates = outputs.iter().any(|output| matches!(output, LogOutput::Rotating(_)));
     let layer = ZapLayer::new(outputs, config.log_format == "json")?;
     install(layer, &config.log_level);
-    // etcd refuses the first two, but earlier versions of Kelson started with them.
+    // Unlike etcd, a member starts although its log cannot be rotated.
     match rules {
         Some(Err(error)) => {
             tracing::warn!(%error, "the log is not rotated: correct --log-rotation-config-json")
@@ -129,7 +128,6 @@ fn install(layer: ZapLayer, level: &str) {
         // The debug lines of libraries would bury Kelson's own.
         .with_default(level.min(LevelFilter::INFO))
         .with_target("kelson", level)
-        .with_target(DEBUG_LOG, if level == LevelFilter::DEBUG { level } else { LevelFilter::OFF })
         .with_targets(quiet)
         .with_targets(silent)
         .with_targets(mute);
@@ -268,7 +266,7 @@ fn level(metadata: &Metadata<'_>) -> &'static str {
         Level::ERROR if metadata.target() == FATAL => "fatal",
         Level::ERROR => "error",
         Level::WARN => "warn",
-        Level::INFO if metadata.target() != DEBUG_LOG => "info",
+        Level::INFO => "info",
         _ => "debug",
     }
 }

@@ -7,10 +7,9 @@ use kelson_api::etcdserverpb::RangeRequest;
 use kelson_api::mvccpb::KeyValue;
 use kelson_api::{Error, prefix_end};
 use kelson_report::range_of;
+use kelson_report::tables::{Cell, Table, number, text};
 use kelson_report::text::{shortened, shown};
 use kelson_storage::Reader;
-
-use super::tables::{Cell, Table, number, text};
 
 /// Rows of a page.
 const ROWS: usize = 100;

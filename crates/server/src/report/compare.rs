@@ -1,6 +1,6 @@
 //! The figures that need the states of several members.
 
-use super::model::{Member, State};
+use kelson_report::model::{Member, State};
 
 /// Adds how far each member is behind the leader, and which disk each slow write has waited for.
 pub(super) fn complete(members: &mut [Member]) {
@@ -69,7 +69,7 @@ fn last_of_majority<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::model::{Sample, SlowRequest};
+    use kelson_report::model::{Sample, SlowRequest};
 
     #[test]
     fn a_write_waits_for_the_second_of_three_disks() {

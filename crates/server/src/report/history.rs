@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use kelson_report::model::Sample;
 use kelson_storage::Usage;
 use parking_lot::Mutex;
 
 use super::load::ms;
-use super::model::Sample;
 use crate::activity::TICK;
 use crate::activity::latency::p99_ms_between;
 use crate::app::App;

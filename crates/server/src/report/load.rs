@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use kelson_report::model::{Client, Cut, Load, Requests, SlowRequest, Stall};
 use kelson_report::text::shortened;
 
-use super::model::{Client, Cut, Load, Requests, SlowRequest, Stall};
 use crate::activity::window::{Period, SlowCall, Subject};
 use crate::app::App;
 

@@ -18,19 +18,17 @@ use kelson_api::etcdserverpb;
 use kelson_api::peer::ReportRequest;
 use kelson_api::peer::side_client::SideClient;
 use kelson_config::Config;
+use kelson_report::model::{self, Member, Report, State};
 use kelson_report::text::shortened;
 use kelson_report::text::timestamp;
-use kelson_report::{Causes, find, range_of};
-pub use kelson_report::{combine, fill, model, tables, timeline};
+use kelson_report::{fill, find, range_of};
 use tokio::sync::Mutex;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::app::App;
 use crate::background::etcd_hashes::{Doubt, Results};
 use crate::events::{USERS, unix_ms};
 use history::History;
-pub(crate) use model::REPAIRING;
-use model::{Member, Report, State};
 
 /// Longest wait for the state of a member.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
@@ -78,8 +76,6 @@ pub struct Reporter {
     history: History,
     /// The members as they were last seen. The lock lets one report be made at a time.
     seen: Mutex<Option<(Instant, Vec<Member>)>>,
-    /// The causes of the events that the members have told last.
-    causes: parking_lot::Mutex<Causes>,
     browsing: Mutex<()>,
 }
 
@@ -92,7 +88,6 @@ impl Reporter {
             release: OnceLock::new(),
             history: History::default(),
             seen: Mutex::default(),
-            causes: Default::default(),
             browsing: Mutex::default(),
         })
     }
@@ -176,11 +171,6 @@ impl Reporter {
         self.blocking(move |reporter| reporter.assemble(&viewer, members)).await
     }
 
-    /// The causes of the events that a report shows.
-    pub(crate) fn causes_in(&self, report: &Report) -> Causes {
-        self.causes.lock().only_of(report.events())
-    }
-
     /// A page of the keys below a prefix or, without one, of the leases.
     pub(crate) async fn browse(
         self: &Arc<Self>,
@@ -250,9 +240,9 @@ impl Reporter {
                 })
                 .collect(),
         };
-        report.findings = find(&report, &self.causes.lock());
+        report.findings = find(&report);
         if viewer.is_anonymous() {
-            // They have counted for the findings, so that everybody sees the same health.
+            // The events have counted for the findings, so that everybody sees the same health.
             report.members.iter_mut().flat_map(|it| &mut it.state).for_each(|it| it.events.clear());
         }
         report
@@ -263,9 +253,6 @@ impl Reporter {
         let mut members = futures::future::join_all(asked).await;
         members.sort_by(|one, other| one.name.cmp(&other.name));
         compare::complete(&mut members);
-        let events = members.iter().flat_map(|it| &it.state).flat_map(|state| &state.events);
-        let mut causes = self.causes.lock();
-        *causes = causes.only_of(events);
         members
     }
 
@@ -300,11 +287,6 @@ impl Reporter {
                     !state.has_rollback_window() && app.reader.etcd_members().contains(&row.id);
                 member.state = Some(state);
             }
-            Ok(Err(status))
-                if status.code() == Code::Unimplemented && !app.node.runs_etcd(row.id) =>
-            {
-                member.error = model::OLDER_VERSION.to_owned()
-            }
             // The words of the library, such as "http2 error", tell an operator nothing.
             Ok(Err(status))
                 if status.source().is_some() && status.message().ends_with(" error") =>
@@ -324,14 +306,11 @@ impl Reporter {
 
     async fn ask(self: &Arc<Self>, id: u64, for_support: bool) -> Result<State, Status> {
         if id == self.app.node.status().member_id {
-            let state = self.state(for_support).await;
-            self.causes.lock().add(crate::events::causes());
-            return state;
+            return self.state(for_support).await;
         }
         let mut client =
             SideClient::new(self.app.node.peer_channel(id)).max_decoding_message_size(STATE_MAX);
         let reply = client.state(ReportRequest { for_support }).await?.into_inner();
-        self.causes.lock().add(Causes::read(&reply.json));
         serde_json::from_slice(&reply.json).map_err(|error| Status::internal(error.to_string()))
     }
 }

@@ -7,12 +7,12 @@ use kelson_backup::Keys;
 use kelson_config::version::KELSON_VERSION;
 use kelson_config::{Config, FLAGS};
 use kelson_raft::member_name;
+use kelson_report::model::{Backups, Certificate, Rollback, Sample, State};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 use super::history::{History, memory_bytes};
 use super::load::{load, ms};
-use super::model::{Backups, Certificate, Rollback, Sample, State};
 use crate::app::App;
 use crate::app::binaries::{WindowDeadline, unix_ms_after};
 use crate::events::unix_ms;

@@ -17,10 +17,10 @@ use futures::future::BoxFuture;
 use kelson_config::version::{ETCD_VERSION, KELSON_VERSION};
 use kelson_config::{ByteSize, Config, InvalidValue, Url};
 use kelson_net::tls::{TlsError, ensure_self_signed};
+use kelson_net::token::TokenProvider;
 use kelson_raft::{Ending, Node, StartError};
 use kelson_storage::OpenError;
 
-use crate::auth::authenticator::TokenProvider;
 use crate::background::corruption::Inconsistent;
 use crate::background::etcd_hashes::DiffersFromEtcd;
 use crate::events::STOP;
@@ -29,7 +29,6 @@ use crate::net::dial::Dialer;
 use crate::net::discovery::DiscoveryError;
 use crate::net::shutdown::{Signals, StopSignal};
 use again::Reason;
-pub use kelson_report::text::quoted;
 pub use memory::memory_limit;
 use server::Server;
 

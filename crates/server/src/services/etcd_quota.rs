@@ -2,12 +2,11 @@
 
 use kelson_api::peer::ReportRequest;
 use kelson_api::peer::side_client::SideClient;
-use kelson_config::limits::DEFAULT_QUOTA_BYTES;
 use kelson_etcd_files::{Note, QuotaNeed, QuotaRule, SnapshotFile};
 use tonic::Status;
 
 use crate::app::App;
-use crate::report::model::State;
+use kelson_report::model::State;
 
 /// Measures the database that etcd would get from this member. The others have the same data.
 ///
@@ -32,6 +31,5 @@ async fn flag_of(app: &App, member: u64) -> Option<i64> {
     let asked = client.state(ReportRequest::default());
     let reply = tokio::time::timeout(app.limits.request_timeout, asked).await.ok()?.ok()?;
     let state: State = serde_json::from_slice(&reply.get_ref().json).ok()?;
-    // An older member tells only the quota in effect, which is below the default only with the flag.
-    state.quota_flag.or(Some(state.quota_bytes).filter(|bytes| *bytes < DEFAULT_QUOTA_BYTES))
+    state.quota_flag
 }

@@ -55,7 +55,7 @@ impl Insight for InsightService {
         if !is_ready {
             let viewer = reporter.early_viewer(request.extensions().get::<OverTls>().is_some());
             let report = reporter.report(viewer, false).await?;
-            return Ok(reply(&reporter.causes_in(&report).beside(&report)));
+            return Ok(reply(&report));
         }
         let caller = Admission::new(&reporter.app).admit_unary(
             request.metadata(),
@@ -69,6 +69,6 @@ impl Insight for InsightService {
         // Without a user, the report has no more than /metrics shows to anybody. A login would need a leader.
         let viewer = reporter.viewer(caller.auth_info().await?);
         let report = reporter.report(viewer, for_support).await?;
-        Ok(reply(&reporter.causes_in(&report).beside(&report)))
+        Ok(reply(&report))
     }
 }

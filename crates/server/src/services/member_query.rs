@@ -92,6 +92,7 @@ impl Side for MemberQueryService {
             compact_revision: hashed.compact_revision,
             hash_revision: hashed.hash_revision,
         });
+        // A member of 0.3.0 looks for this header in the answer.
         if let Some(value) = as_etcd {
             response.metadata_mut().insert(AS_ETCD, value);
         }
@@ -132,7 +133,7 @@ impl Side for MemberQueryService {
     ) -> Result<Response<ReportReply>, Status> {
         self.app.node.check_peer(request.metadata())?;
         let state = self.reporter.state(request.get_ref().for_support).await?;
-        Ok(super::insight::reply(&crate::events::causes().beside(&state)))
+        Ok(super::insight::reply(&state))
     }
 
     async fn version(

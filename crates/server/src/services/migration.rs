@@ -145,7 +145,7 @@ async fn wait_until_saved(
     Ok(())
 }
 
-/// `None` if the member runs etcd or an older Kelson.
+/// `None` if the member runs etcd.
 async fn durable_index(app: &App, member: u64) -> Result<Option<u64>, Status> {
     if member == app.node.status().member_id {
         return Ok(Some(app.node.durable_commit()));

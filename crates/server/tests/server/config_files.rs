@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kelson_server::config::{ConfigError, Invocation, LoadedConfig, load};
+use kelson_config::{ConfigError, Invocation, LoadedConfig, load};
 
 fn from_bytes(bytes: &[u8]) -> Result<LoadedConfig, String> {
     let directory = tempfile::tempdir().expect("a directory");
@@ -63,11 +63,7 @@ fn a_file_means_the_same_however_an_editor_saves_it() {
     for (form, bytes) in forms {
         let read = from_bytes(&bytes).unwrap_or_else(|error| panic!("{form}: {error}")).config;
         let path = read.config_file.clone();
-        assert_eq!(
-            read,
-            kelson_server::config::Config { config_file: path, ..plain.clone() },
-            "{form}"
-        );
+        assert_eq!(read, kelson_config::Config { config_file: path, ..plain.clone() }, "{form}");
     }
 }
 

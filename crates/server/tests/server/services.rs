@@ -17,11 +17,11 @@ use kelson_api::etcdserverpb::response_op::Response as Answer;
 use kelson_api::etcdserverpb::*;
 use kelson_api::health::HealthCheckRequest;
 use kelson_api::health::health_client::HealthClient;
+use kelson_config::limits::Limits;
 use kelson_raft::{Node, NodeConfig};
 use kelson_server::app::App;
-use kelson_server::authenticator::Authenticator;
+use kelson_server::auth::authenticator::Authenticator;
 use kelson_server::background::CorruptionChecks;
-use kelson_server::limits::Limits;
 use kelson_server::metrics::Metrics;
 use kelson_server::metrics::peers::TrafficByUrl;
 use kelson_server::{background, services};
@@ -465,7 +465,7 @@ async fn maintenance_speaks_of_this_member() {
     // Values take less space on disk than in memory. Still, the size in use must not exceed the
     // total.
     assert!((1..=status.db_size).contains(&status.db_size_in_use), "{status:?}");
-    assert_eq!(status.version, kelson_server::version::ETCD_VERSION);
+    assert_eq!(status.version, kelson_config::version::ETCD_VERSION);
     assert_eq!(status.downgrade_info, Some(DowngradeInfo::default()));
     assert_eq!(status.header.expect("a header").revision, 501);
 

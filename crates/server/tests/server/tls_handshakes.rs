@@ -7,11 +7,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kelson_server::config::{Config, Invocation, TlsSettings, load};
+use kelson_config::{Config, Invocation, TlsSettings, load};
+use kelson_net::tls::{ClientTls, ServerTls, ensure_self_signed};
 use kelson_server::discovery::service::discover;
 use kelson_server::listen::{ConnectionLimit, ConnectionRules, Listener, OverTls};
 use kelson_server::shutdown::Shutdown;
-use kelson_server::tls::{ClientTls, ServerTls, ensure_self_signed};
 use kelson_testkit::certs::Authority;
 use kelson_testkit::free_port;
 use rcgen::{

@@ -6,10 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson_server::config::{Config, Invocation, TlsSettings, load};
+use kelson_config::{Config, Invocation, TlsSettings, load};
+use kelson_net::tls::{ClientTls, ServerTls, ensure_self_signed};
 use kelson_server::listen::{ConnectionRules, Listener};
 use kelson_server::shutdown::Shutdown;
-use kelson_server::tls::{ClientTls, ServerTls, ensure_self_signed};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

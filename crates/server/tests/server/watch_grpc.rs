@@ -12,10 +12,10 @@ use kelson_api::etcdserverpb::{
     PutRequest, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
     WatchResponse,
 };
+use kelson_config::limits::Limits;
 use kelson_raft::{Node, NodeConfig};
 use kelson_server::app::App;
-use kelson_server::authenticator::Authenticator;
-use kelson_server::limits::Limits;
+use kelson_server::auth::authenticator::Authenticator;
 use kelson_server::metrics::Metrics;
 use kelson_server::metrics::peers::TrafficByUrl;
 use kelson_server::services::watch::{WatchServer, server};

@@ -67,9 +67,7 @@ fn a_person_and_a_script_read_of_timelines_and_recovery_points() {
     assert!(on_terminal(&format!("backup now {endpoints}")).contains(" of timeline "));
     let made = piped(&format!("backup now {endpoints}")).ok();
     let (_, timeline) = made.trim().split_once(" of timeline ").expect("the same words");
-    for flag in ["--timeline", "--history-id"] {
-        piped(&format!("backup verify --from={path} {flag}={timeline}")).ok();
-    }
+    piped(&format!("backup verify --from={path} --timeline={timeline}")).ok();
 
     piped(&format!("del shop/1 {endpoints}")).ok();
     let list = format!("backup list --from={path}");

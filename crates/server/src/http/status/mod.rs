@@ -11,6 +11,7 @@ use http::header::{self, HeaderValue};
 use http::{Method, Request, StatusCode, Uri};
 use kelson_config::Config;
 use kelson_report::text::{shortened, shown, timestamp};
+use kelson_report::{tables, timeline};
 use serde_json::json;
 use tonic::body::Body;
 
@@ -21,7 +22,7 @@ use crate::auth::authenticator::Credentials;
 use crate::gateway::Gateway;
 use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
 use crate::report::browse::Page;
-use crate::report::{Reporter, Viewer, needs_certificate, tables, timeline};
+use crate::report::{Reporter, Viewer, needs_certificate};
 use crate::services::caller::Caller;
 
 /// Even if a key got into the page as markup, it could neither run nor load anything.

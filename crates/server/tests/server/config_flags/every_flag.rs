@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kelson_server::config::{Config, FLAGS, OLD_NAMES, OldName, ValueKind};
+use kelson_config::{Config, FLAGS, OLD_NAMES, OldName, ValueKind};
 
 use super::{config, parse};
 

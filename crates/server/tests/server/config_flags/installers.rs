@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use kelson_server::config::{ConfigError, LoadedConfig};
-use kelson_server::limits::AutoCompaction;
+use kelson_config::limits::AutoCompaction;
+use kelson_config::{ConfigError, LoadedConfig};
 
 use super::{config, failure, parse};
 

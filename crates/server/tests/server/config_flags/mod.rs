@@ -8,8 +8,8 @@ mod sources;
 
 use std::time::Duration;
 
-use kelson_server::config::{Config, ConfigError, Invocation, LoadedConfig, Notice, load};
-use kelson_server::limits::AutoCompaction;
+use kelson_config::limits::AutoCompaction;
+use kelson_config::{Config, ConfigError, Invocation, LoadedConfig, Notice, load};
 
 fn parse(arguments: &[&str], environment: &[(&str, &str)]) -> Result<LoadedConfig, ConfigError> {
     let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
@@ -136,5 +136,5 @@ fn limits_follow_the_flags() {
     assert!(short.notices.iter().any(said), "{:?}", short.notices);
     let revisions = ["--auto-compaction-mode=revision", "--auto-compaction-retention=1000"];
     assert_eq!(config(&revisions).limits().auto_compaction, AutoCompaction::Revision(1000));
-    assert_eq!(config(&[]).limits(), kelson_server::limits::Limits::default());
+    assert_eq!(config(&[]).limits(), kelson_config::limits::Limits::default());
 }

@@ -1,7 +1,7 @@
 //! Values as people and tools type them, and errors that say which setting is wrong and whether a
 //! flag, a variable or a file has set it.
 
-use kelson_server::config::{ConfigError, LoadedConfig, Notice, usage_hint};
+use kelson_config::{ConfigError, LoadedConfig, Notice, usage_hint};
 
 use super::parse;
 
@@ -119,7 +119,7 @@ fn a_member_on_all_addresses_advertises_one_that_others_can_reach() {
 
 #[test]
 fn retention_is_decimal() {
-    use kelson_server::limits::AutoCompaction::Periodic;
+    use kelson_config::limits::AutoCompaction::Periodic;
     let limits = accepted(&["--auto-compaction-retention=010"]).config.limits();
     assert_eq!(limits.auto_compaction, Periodic(std::time::Duration::from_secs(36_000)));
 }
