@@ -67,7 +67,7 @@ pub use offline::export::{
     keep_migrated_release, migrated_release,
 };
 pub use offline::readdress::readdress;
-pub use offline::recover::{bump_revision, make_survivor, replace_member};
+pub use offline::recover::{Replacement, bump_revision, make_survivor};
 pub use offline::replay::replay_into;
 pub use offline::restore::{Restore, RestoreError, restore};
 pub use offline::salvage::{Losses, salvage};

@@ -60,8 +60,8 @@ impl<H: Ord> Tally<H> {
 pub fn replacement(id: &str) -> String {
     format!(
         "Stop member {id}, remove it with `etcdctl member remove {id}`, move its data directory aside, and \
-         add it again with an empty one. Keep the old directory until you have compared the keys: a member \
-         that has caught up from a snapshot only repeats its leader."
+         add it again with an empty one; with Kelson, `kelson recover --rejoin` does the last two steps. Keep \
+         the old directory until you have compared the keys: a member that has caught up from a snapshot only repeats its leader."
     )
 }
 

@@ -224,7 +224,7 @@ pub(super) async fn undo(run: &Run, installed: &mut InstalledFault) -> io::Resul
         return Ok(());
     };
     installed.add(&format!("refused: {status}"));
-    let advised = log.contains("member remove ") && log.contains("member add ");
+    let advised = log.contains("--rejoin");
     if ours && !advised {
         run.finding(format!("{}: its log does not say what to do", installed.note));
     }

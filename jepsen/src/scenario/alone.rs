@@ -283,8 +283,7 @@ async fn kept_out(run: &Run, member: usize, start: usize) -> io::Result<bool> {
     };
     run.say(&format!("start {start}: member {member} ended: {status}"));
     let log = run.cluster.lock().last_log(member);
-    if run.plan.target == Target::Kelson
-        && (!log.contains("member remove") || log.contains("panicked"))
+    if run.plan.target == Target::Kelson && (!log.contains("--rejoin") || log.contains("panicked"))
     {
         run.finding(format!("start {start}: member {member} ended and did not say what to do"));
     }

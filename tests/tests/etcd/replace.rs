@@ -1,15 +1,10 @@
-//! A member whose data is damaged or lost logs the commands that replace it. These tests run the
-//! commands exactly as printed, in a shell, with the etcdctl that `cargo xtask peers` built. Then
-//! the member must rejoin with all data. With `--auto-heal`, it does so without commands.
+//! A member whose data is damaged or lost names `kelson recover --rejoin`, after which it gets all data
+//! back. With `--auto-heal`, it needs no command.
 
 use std::path::Path;
-use std::process::Command;
-use std::time::{Duration, Instant};
 
-use kelson_testkit::TIMEOUT;
 use kelson_testkit::cluster::{CALM, Cluster};
-use kelson_tests::binaries::root;
-use kelson_tests::tools::{etcdctl, files};
+use kelson_tests::tools::{Said, etcdctl, files, kelson};
 use kelson_tests::{calls, request, start};
 
 /// Damages the data of a stopped member.
@@ -32,14 +27,6 @@ fn wipe(member_dir: &Path) {
     std::fs::remove_dir_all(member_dir).expect("remove the directory");
 }
 
-/// Returns the commands from the last log line that has any.
-fn commands(log: &str) -> Option<String> {
-    log.lines().rev().find_map(|line| {
-        let line: serde_json::Value = serde_json::from_str(line).ok()?;
-        line.get("run")?.as_str().map(str::to_owned)
-    })
-}
-
 async fn put(cluster: &Cluster, member: usize, value: &str) -> i64 {
     calls::try_put(&cluster.channel(member), request::put("a", value)).await.expect("a put")
 }
@@ -49,53 +36,43 @@ async fn value(cluster: &Cluster, member: usize) -> String {
     String::from_utf8_lossy(&found.expect("a range").kvs[0].value).into_owned()
 }
 
-/// Runs the commands from the victim's log one by one. Repeats a command while the cluster has no
-/// leader or reports itself unhealthy, since its members must have been connected for 5 s.
-fn obey(cluster: &Cluster, victim: usize, others: &[usize]) {
-    let endpoints: Vec<String> = others.iter().map(|other| cluster.endpoint(*other)).collect();
-    let tools = root().join("target/peers/bin");
-    assert!(tools.join("etcdctl").exists(), "etcdctl is missing: run `cargo xtask peers`");
-    let path = format!("{}:{}", tools.display(), std::env::var("PATH").unwrap_or_default());
-    let log = cluster.log_tail(victim);
-    let commands = commands(&log).unwrap_or_else(|| panic!("no commands in\n{log}"));
-    assert!(log.contains("export ETCDCTL_USER="), "nothing about authentication in\n{log}");
-    let deadline = Instant::now() + TIMEOUT;
-    for command in commands.split(" && ") {
-        loop {
-            let mut shell = Command::new("sh");
-            shell.args(["-c", command]).env("PATH", &path).env("ENDPOINTS", endpoints.join(","));
-            shell.env("ETCDCTL_DIAL_TIMEOUT", "30s").env("ETCDCTL_COMMAND_TIMEOUT", "30s");
-            let done = shell.output().expect("a shell");
-            if done.status.success() {
-                break;
-            }
-            let error = String::from_utf8_lossy(&done.stderr);
-            let early = ["unhealthy cluster", "DeadlineExceeded", "no leader"];
-            let is_early = early.iter().any(|reason| error.contains(reason));
-            assert!(is_early && Instant::now() < deadline, "{command}\n{error}");
-            std::thread::sleep(Duration::from_millis(500));
-        }
-    }
+/// Runs `kelson recover --rejoin` on the directory of `member`, with the peer URL of `claimed`.
+fn rejoin(cluster: &Cluster, member: usize, claimed: usize) -> Said {
+    let other = (0..3).find(|other| ![member, claimed].contains(other)).expect("three members");
+    let rejoin = format!("--rejoin={}", cluster.endpoint(other));
+    let urls = format!("--peer-urls={}", cluster.peer_url(claimed));
+    kelson(["recover", &cluster.data_flag(member), &rejoin, &urls])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_names_the_commands_that_replace_the_member() {
+async fn a_refusal_names_the_command_that_replaces_the_member() {
     let mut cluster = start::cluster(3, &[CALM]);
     let damages: [(&str, Damage); 3] =
         [("flipped", flip), ("nameless", garble_identity), ("wiped", wipe)];
     for (victim, (name, damage)) in damages.into_iter().enumerate() {
-        let others: Vec<usize> = (0..3).filter(|other| *other != victim).collect();
         put(&cluster, victim, name).await;
         cluster.stop(victim);
         damage(&cluster.data_dir(victim).join("member"));
         cluster.spawn(victim);
-        let status = cluster.wait_end(victim);
-        assert_eq!(status.code(), Some(1), "{name}: {}", cluster.log_tail(victim));
-        obey(&cluster, victim, &others);
-        cluster.join(victim, &others);
-        cluster.wait_ready(victim);
+        let log = cluster.expect_exit(victim, 1);
+        assert!(log.contains("kelson recover --data-dir DIR --rejoin"), "{name}: {log}");
+        rejoin(&cluster, victim, victim).ok();
+        cluster.spawn(victim);
+        cluster.wait_for(victim, "/readyz");
         assert_eq!(value(&cluster, victim).await, name, "after the damage {name}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_peer_url_of_a_running_member_replaces_nobody() {
+    let mut cluster = start::cluster(3, &[CALM]);
+    cluster.stop(0);
+    wipe(&cluster.data_dir(0).join("member"));
+    put(&cluster, 2, "1").await;
+    let members = calls::members(&cluster.channel(2)).await;
+    let said = rejoin(&cluster, 0, 1);
+    assert!(said.code == Some(1) && said.err.contains("has the peer URLs"), "{said:?}");
+    assert_eq!(calls::members(&cluster.channel(2)).await, members);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -106,7 +83,7 @@ async fn a_lone_member_is_not_told_to_leave() {
     flip(&cluster.data_dir(0).join("member"));
     cluster.spawn(0);
     let log = cluster.expect_exit(0, 1);
-    assert!(log.contains("0000000000000001.wal") && commands(&log).is_none(), "{log}");
+    assert!(log.contains("0000000000000001.wal") && !log.contains("--rejoin"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -342,14 +342,7 @@ impl Scene {
         (1..3).for_each(|member| self.cluster.wait_ready(member));
         let urls = format!("--peer-urls={}", self.cluster.peer_url(0));
         let rejoin = format!("--rejoin={}", self.cluster.endpoint(1));
-        let words = ["recover", &self.cluster.data_flag(0), &rejoin, &urls];
-        let said = kelson(words);
-        if let Some((_, rest)) = said.err.split_once("`etcdctl member remove ") {
-            self.ctl(1, &["member", "remove", rest.split('`').next().expect("an id")]);
-            kelson(words).ok();
-        } else {
-            said.ok();
-        }
+        kelson(["recover", &self.cluster.data_flag(0), &rejoin, &urls]).ok();
     }
 
     /// Checks that all that is lost was listed or announced, and then restores the backup.

@@ -3,16 +3,18 @@
 //! member, then its directory is made, and then it takes the place of the old one in one step.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use kelson_api::Error;
 use kelson_api::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, ResponseHeader,
 };
+use kelson_api::peer::ReportRequest;
 use kelson_client::{CallError, Client};
-use kelson_raft::{Survey, replace_member};
-use kelson_storage::{Identity, OpenError, check_movable};
+use kelson_raft::{Replacement, Survey};
+use kelson_report::model::Report;
+use kelson_storage::{Identity, OpenError};
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
@@ -33,8 +35,9 @@ pub(super) fn rejoin(flags: Flags<'_>, dir: &str, runtime: &Runtime) -> Result<(
         Err(OpenError::NoMember { .. }) => Survey::default(),
         found => found.map_err(|error| unreadable(dir, &error))?,
     };
-    check_movable(Path::new(dir)).map_err(Failure::error)?;
-    let aside = unused_dir(Path::new(dir), "before-rejoin")?;
+    let replacement = Replacement::prepare(Path::new(dir), "before-rejoin", u32::MAX);
+    let replacement = replacement.map_err(Failure::error)?;
+    let replacement = replacement.ok_or_else(|| Failure::error("there is no unused name"))?;
     let identity = runtime.block_on(async {
         let settings = Settings::read(flags.0).await?;
         let endpoints = flags.text("rejoin").split(',').map(str::to_owned).collect();
@@ -42,8 +45,9 @@ pub(super) fn rejoin(flags: Flags<'_>, dir: &str, runtime: &Runtime) -> Result<(
         add(flags, dir, &survey, client).await.map_err(with_hint)
     })?;
     let Some(identity) = identity else { return Ok(()) };
-    replace_member(Path::new(dir), &aside, identity).map_err(Failure::error)?;
-    // It is empty if there was no old member.
+    replacement.finish(identity).map_err(Failure::error)?;
+    // The directory is empty if there was no old member.
+    let aside = replacement.aside;
     let old = match std::fs::remove_dir(&aside) {
         Ok(()) => String::new(),
         Err(_) => format!(" Its old data are in {}, unchanged.", aside.display()),
@@ -101,7 +105,7 @@ async fn add(
             if BTreeSet::from_iter(&given) != BTreeSet::from_iter(&row.peer_ur_ls) {
                 return Err(Failure::error(format!(
                     "{dir} already belongs to a member of this cluster, but the cluster has the peer URLs {} for it: \
-         run `kelson member update {:x} --peer-urls={}`",
+                     run `kelson member update {:x} --peer-urls={}`",
                     row.peer_ur_ls.join(","),
                     own.member_id,
                     given.join(",")
@@ -109,7 +113,7 @@ async fn add(
             }
             eprintln!(
                 "{dir} already belongs to a member of this cluster: start it with its usual flags. \
-                 If the others refuse it, run `etcdctl member remove {:x}` and this command again",
+                 If the others refuse it, run `kelson member remove {:x}` and this command again",
                 own.member_id
             );
             return Ok(None);
@@ -118,10 +122,12 @@ async fn add(
     let peer_urls = peer_urls(flags, dir, lost.or(survey.own()))?;
     let is_taken = |member: &&Member| member.peer_ur_ls.iter().any(|url| peer_urls.contains(url));
     let before = lost.or(listed.members.iter().find(is_taken));
-    if let Some(other) = before.filter(|member| lost.is_none() && !member.name.is_empty()) {
+    if let Some(other) = before.filter(|member| lost.is_none() && !member.name.is_empty())
+        && !(survey.identity.is_none() && is_gone(other, &peer_urls, soon()).await)
+    {
         return Err(Failure::error(format!(
             "member {} of the cluster has the peer URLs {}: if they belong to this machine, remove \
-             that member with `etcdctl member remove {:x}` first",
+             that member with `kelson member remove {:x}` first",
             name(other),
             other.peer_ur_ls.join(","),
             other.id
@@ -132,7 +138,7 @@ async fn add(
         return Ok(None);
     }
     if let Some(former) = before {
-        // It has lost its data, or is left from an interrupted attempt, whose directory may be lost.
+        // The former member has lost its data, or is left from an interrupted attempt, whose directory may be lost.
         let until = Instant::now() + HEALTHY_WITHIN;
         while let Err(error) = soon().call(MemberRemoveRequest { id: former.id }).await {
             if !error.is(Error::UnhealthyCluster) || Instant::now() >= until {
@@ -164,6 +170,16 @@ async fn add(
     }
 }
 
+/// Whether a directory that has lost its identity may take the place of `member`. As with `--auto-heal`, the
+/// member must have exactly these peer URLs, and must not answer the cluster.
+async fn is_gone(member: &Member, peer_urls: &[String], client: Client) -> bool {
+    let Ok(reply) = client.call(ReportRequest::default()).await else { return false };
+    let Ok(report) = serde_json::from_slice::<Report>(&reply.json) else { return false };
+    let id = format!("{:x}", member.id);
+    BTreeSet::from_iter(peer_urls) == BTreeSet::from_iter(&member.peer_ur_ls)
+        && report.members.iter().any(|it| it.id == id && it.is_silent())
+}
+
 /// Whether the same request may succeed soon. The id of a new member depends on its URLs and the
 /// second, so right after a removal it may be the id of the removed one, which is refused as unknown.
 fn is_early(error: &CallError) -> bool {
@@ -187,17 +203,4 @@ fn peer_urls(flags: Flags<'_>, dir: &str, own: Option<&Member>) -> Result<Vec<St
              of its --initial-advertise-peer-urls"
         ))),
     }
-}
-
-/// A name in the data directory that is not used yet.
-pub(super) fn unused_dir(data_dir: &Path, name: &str) -> Result<PathBuf, Failure> {
-    for number in 1_u32.. {
-        let path = data_dir.join(format!("{name}-{number}"));
-        match path.try_exists() {
-            Ok(false) => return Ok(path),
-            Ok(true) => {}
-            Err(error) => return Err(Failure::error(format!("{}: {error}", path.display()))),
-        }
-    }
-    Err(Failure::error("there is no unused name"))
 }

@@ -9,7 +9,6 @@ use tokio::runtime::Runtime;
 
 use super::args::Flags;
 use super::inspect::{Inspection, name};
-use super::rejoin::unused_dir;
 use super::survivor::{confirm, go_on_alone, next_steps};
 use crate::ctl::Failure;
 use crate::tools::losses::salvage;
@@ -31,7 +30,9 @@ pub(super) fn recover(
         return built.map(|built| built != Built::NotNeeded);
     };
     // The damaged files must never have the name of a draft.
-    let copy = unused_dir(path, "before-skip")?;
+    let mut names = (1_u32..).map(|number| path.join(format!("before-skip-{number}")));
+    let copy = names.find(|name| !name.exists());
+    let copy = copy.ok_or_else(|| Failure::error("there is no unused name"))?;
     std::fs::rename(draft, &copy)
         .and_then(|()| std::fs::File::open(path)?.sync_all())
         .map_err(Failure::error)?;

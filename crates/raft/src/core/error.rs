@@ -10,6 +10,10 @@ use kelson_storage::{Fence, OpenError};
 use crate::core::codec::DecodeError;
 use crate::core::types::OpenraftError;
 
+/// The advice for a member that only a replacement can bring back.
+pub(crate) const REPLACE: &str = "remove this member and add it again with `kelson recover --data-dir DIR \
+                                  --rejoin CLIENT-URL`, which keeps its files";
+
 /// Why [`crate::Node::start`] failed. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -26,10 +30,7 @@ pub enum StartError {
     #[error("error validating peerURLs: {0}")]
     OtherCluster(String),
     /// The data directory is empty, but the cluster already knows this member.
-    #[error(
-        "member {0:x} has already been bootstrapped: its data directory was lost; remove the member \
-         from the cluster and add it again"
-    )]
+    #[error("member {0:x} has already been bootstrapped: its data directory was lost; {REPLACE}")]
     AlreadyBootstrapped(u64),
     /// The data directory lacks entries that it has acknowledged.
     #[error("{}", outdated_text(*.0))]
@@ -96,8 +97,6 @@ pub enum StartError {
         advice: String,
         /// Whether no start on these files can help, not even one of etcd.
         needs_replacing: bool,
-        /// Whether the files or the flags name other members.
-        has_other_members: bool,
     },
     /// The directory needs the operator, for this reason. It is unchanged.
     #[error("{0}")]
@@ -146,16 +145,6 @@ impl StartError {
         }
     }
 
-    /// True if the cluster has other members, although the flags may name none.
-    pub fn has_other_members(&self) -> bool {
-        matches!(
-            self,
-            Self::Outdated(_)
-                | Self::AlreadyBootstrapped(_)
-                | Self::Lost { has_other_members: true, .. }
-        )
-    }
-
     /// True if acknowledged data of this member is damaged or lost. In a cluster, the member can
     /// then only be replaced.
     pub fn is_data_loss(&self) -> bool {
@@ -171,8 +160,7 @@ impl StartError {
 fn outdated_text(member: u64) -> String {
     format!(
         "the data directory of member {member:x} is an older copy, or its disk lost what it had synced: \
-         it lacks entries that it has acknowledged; remove it with `etcdctl member remove {member:x}` \
-         and add it again with an empty directory"
+         it lacks entries that it has acknowledged; {REPLACE}"
     )
 }
 
@@ -180,8 +168,7 @@ fn diverged_text(member: u64) -> String {
     format!(
         "the leader's log contradicts that of member {member:x}: other members were reverted to older \
          copies, and this one may have acknowledged writes that they lack; save its data with `kelson \
-         export`, then remove it with `etcdctl member remove {member:x}` and add it again with an empty \
-         directory"
+         export`, then {REPLACE}"
     )
 }
 

@@ -5,21 +5,21 @@
 use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use kelson_api::Message;
 use kelson_api::peer::peer_client::PeerClient;
 use kelson_api::peer::side_client::SideClient;
 use kelson_api::peer::{DescribeRequest, ReplaceRequest};
-use kelson_storage::{Identity, check_movable};
+use kelson_storage::Identity;
 
 use crate::core::config::NodeConfig;
 use crate::core::connect::channel_to;
 use crate::core::error::StartError;
 use crate::membership::join::other_member_urls;
 use crate::offline::gather::{Found, HEALING_FILE};
-use crate::offline::recover::replace_member;
+use crate::offline::recover::Replacement;
 
 /// Most sets of damaged files. A disk that damages more needs a person.
 const ASIDE_MAX: u32 = 3;
@@ -61,18 +61,22 @@ pub(super) fn forget_request(config: &NodeConfig) {
 }
 
 async fn replace(config: &NodeConfig, urls: &[String], old_id: Option<u64>) -> Result<(), Failure> {
-    check_movable(&config.data_dir)?;
-    let aside = unused_dir(&config.data_dir)?;
+    let Some(replacement) = Replacement::prepare(&config.data_dir, "before-heal", ASIDE_MAX)?
+    else {
+        let dir = config.data_dir.display();
+        let fix = format!("check the disk, then delete {dir}/before-heal-*");
+        return Err(format!("it has done so {ASIDE_MAX} times: {fix}").into());
+    };
     let until = Instant::now() + TIMEOUT;
     for url in urls.iter().cycle() {
         (config.start_report)("asking the other members to replace this one");
         let answer = tokio::time::timeout(ANSWER_TIME, ask(config, url, old_id)).await;
         match answer.unwrap_or_else(|late| Err(late.into())) {
             Ok(identity) => {
-                kelson_storage::blocking(|| replace_member(&config.data_dir, &aside, identity))?;
+                kelson_storage::blocking(|| replacement.finish(identity))?;
                 tracing::warn!(
                     "local-member-id" = format!("{:x}", identity.member_id),
-                    "old-files" = %aside.display(),
+                    "old-files" = %replacement.aside.display(),
                     event = "healed",
                     detail = format!("{} has set its damaged files aside, and joins again", config.name),
                     "this member was replaced, and gets its data from the others"
@@ -131,18 +135,4 @@ fn save_request(data_dir: &Path, request: &ReplaceRequest) -> io::Result<()> {
     file.sync_all()?;
     fs::rename(draft, path)?;
     File::open(data_dir)?.sync_all()
-}
-
-fn unused_dir(data_dir: &Path) -> Result<PathBuf, Failure> {
-    for number in 1..=ASIDE_MAX {
-        let path = data_dir.join(format!("before-heal-{number}"));
-        if !path.try_exists()? {
-            return Ok(path);
-        }
-    }
-    let dir = data_dir.display();
-    Err(format!(
-        "it has done so {ASIDE_MAX} times: check the disk, then delete {dir}/before-heal-*"
-    )
-    .into())
 }

@@ -5,15 +5,12 @@ use kelson_storage::Fence;
 use super::export::migrated_release;
 use super::gather::{Found, SET_ASIDE_MAX};
 use crate::core::config::NodeConfig;
-use crate::core::error::{StartError, TakeoverError};
+use crate::core::error::{REPLACE, StartError, TakeoverError};
 use crate::plan::facts::{Log, Member, Others, Own};
 use crate::plan::{Loss, Refusal, Way};
 
 pub(crate) const SALVAGE: &str = "restore a backup into another directory, or run `kelson recover --data-dir \
      DIR --survivor --skip-damaged`, which goes on with what can be read, and lists what it has lost";
-
-const REPLACE: &str = "replace this member with `kelson recover --data-dir DIR --rejoin CLIENT-URL`, which \
-                       keeps its files";
 
 /// For damage that a start mends from the log.
 pub(crate) const REBUILD: &str =
@@ -50,7 +47,6 @@ impl Found {
                 damage: self.damage.join("; "),
                 advice: self.advice(config, way),
                 needs_replacing: matches!(way, Way::Replace | Way::Salvage),
-                has_other_members: !self.other_urls.is_empty(),
             },
             Refusal::NoCluster
             | Refusal::OtherCluster

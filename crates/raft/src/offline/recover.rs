@@ -2,11 +2,11 @@
 //! prepares the other machines to join it again.
 
 use std::num::NonZeroU64;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use kelson_storage::log::{Log, LogOptions};
 use kelson_storage::offline::open_stopped;
-use kelson_storage::{DataDir, Identity, LogId, OpenError, place_member};
+use kelson_storage::{DataDir, Identity, LogId, OpenError, check_movable, place_member};
 
 use crate::core::codec;
 use crate::core::config::NodeConfig;
@@ -80,27 +80,54 @@ pub fn bump_revision(data_dir: &Path, by: Option<NonZeroU64>) -> Result<i64, Sta
     Ok(revision)
 }
 
-/// Puts a new member into `data_dir`. It has no data, but an identity that the cluster has already
-/// added, so whatever the flags of its start say, it waits for the leader of that cluster. The old
-/// member moves to `aside`, which becomes its data directory.
-///
-/// # Errors
-/// `data_dir` is in use, or `aside` cannot be written. The old member is still in its place, unless
-/// only the final sync has failed.
-pub fn replace_member(data_dir: &Path, aside: &Path, identity: Identity) -> Result<(), SeedError> {
-    let _old = match DataDir::open_existing(data_dir) {
-        // No process can run on a directory whose identity is damaged, so it needs no lock.
-        Err(OpenError::NoMember { .. } | OpenError::Damaged { .. }) => None,
-        opened => Some(opened?),
-    };
-    let new = DataDir::open(aside)?;
-    let log = Log::open(LogOptions::new(new.wal_dir(), new.storage_uuid()))?.log;
-    // This is how a start that was interrupted before the first contact leaves a member. The vote is
-    // for no term, so it can refuse no leader.
-    let vote = codec::encode_vote(&Vote::new(0, identity.member_id));
-    run_durably(|done| log.save_vote(vote, done))?;
-    log.shutdown();
-    new.set_identity(identity)?;
-    new.write_placeholder()?;
-    Ok(place_member(aside, data_dir)?)
+/// Replaces the member of a stopped data directory, for `kelson recover --rejoin` and `--auto-heal`. Between
+/// [`Self::prepare`] and [`Self::finish`], the caller gets the new identity from the cluster.
+pub struct Replacement {
+    data_dir: PathBuf,
+    /// The data directory that the old member gets.
+    pub aside: PathBuf,
+}
+
+impl Replacement {
+    /// Checks, before the cluster is changed, that the old member can move to `NAME-N` in `data_dir`. Returns
+    /// `None` if each N up to `most` is in use.
+    ///
+    /// # Errors
+    /// The member's directory cannot be renamed, or `data_dir` cannot be read.
+    pub fn prepare(data_dir: &Path, name: &str, most: u32) -> Result<Option<Self>, OpenError> {
+        check_movable(data_dir)?;
+        for number in 1..=most {
+            let aside = data_dir.join(format!("{name}-{number}"));
+            match aside.try_exists() {
+                Ok(true) => {}
+                Ok(false) => return Ok(Some(Self { data_dir: data_dir.to_owned(), aside })),
+                Err(source) => return Err(OpenError::Io { doing: "read", path: aside, source }),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Sets the old member aside, and puts a new one in its place. The new member has no data, but an identity
+    /// that the cluster has added, so it waits for the leader of that cluster whatever its flags say.
+    ///
+    /// # Errors
+    /// The data directory is in use, or cannot be written. The old member is still in its place, unless
+    /// only the final sync has failed.
+    pub fn finish(&self, identity: Identity) -> Result<(), SeedError> {
+        let _old = match DataDir::open_existing(&self.data_dir) {
+            // No process can run on a directory whose identity is damaged, so it needs no lock.
+            Err(OpenError::NoMember { .. } | OpenError::Damaged { .. }) => None,
+            opened => Some(opened?),
+        };
+        let new = DataDir::open(&self.aside)?;
+        let log = Log::open(LogOptions::new(new.wal_dir(), new.storage_uuid()))?.log;
+        // A start that is interrupted before its first contact leaves the same vote. The vote is for no
+        // term, so it can refuse no leader.
+        let vote = codec::encode_vote(&Vote::new(0, identity.member_id));
+        run_durably(|done| log.save_vote(vote, done))?;
+        log.shutdown();
+        new.set_identity(identity)?;
+        new.write_placeholder()?;
+        Ok(place_member(&self.aside, &self.data_dir)?)
+    }
 }

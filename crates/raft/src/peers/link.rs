@@ -340,8 +340,8 @@ pub(crate) fn lost_log_text(
 ) -> String {
     format!(
         "member {member:x} had its log up to {acknowledged} and now has less: its data directory \
-         was replaced by an older copy, or its disk lost what it had synced; remove it with \
-         `etcdctl member remove {member:x}` and add it again with an empty directory"
+         was replaced by an older copy, or its disk lost what it had synced; stop it, and \
+         run `kelson recover --data-dir DIR --rejoin CLIENT-URL` there"
     )
 }
 

@@ -7,7 +7,6 @@ mod memory;
 mod node_config;
 mod notify;
 mod repair;
-mod replace;
 mod server;
 
 use std::path::Path;
@@ -95,18 +94,6 @@ impl ServeError {
     }
 }
 
-/// If the cluster has to replace this member, logs the commands for that.
-fn log_replacement_commands(config: &Config, error: &StartError) {
-    if let Some(commands) = replace::commands(config, error) {
-        tracing::error!(
-            run = commands,
-            "this member cannot be used any more: run these commands with ENDPOINTS set to client \
-             URLs of the other members, then start it with --initial-cluster-state=existing and the \
-             --initial-cluster that `member add` printed"
-        );
-    }
-}
-
 /// Why the process ends without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitReason {
@@ -165,11 +152,7 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
         never = repair::note_members(&member.app.node) => match never {},
         ending = member.app.node.ended() => match ending {
             Ending::Removed => Ok(ExitReason::Removed),
-            Ending::Outdated => {
-                let error = member.app.node.outdated_error();
-                log_replacement_commands(&config, &error);
-                Err(error.into())
-            }
+            Ending::Outdated => Err(member.app.node.outdated_error().into()),
             Ending::Restart => again::start_again(Reason::Other, "this member takes part in its cluster; starting again with the data of etcd"),
         },
     };

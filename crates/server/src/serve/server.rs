@@ -22,7 +22,7 @@ use tonic::Status;
 
 use super::consensus_thread::ConsensusThread;
 use super::node_config::{is_behind_proxy, node_config, sole_voter_wait};
-use super::{ServeError, log_replacement_commands, notify, texts};
+use super::{ServeError, notify, texts};
 use crate::activity::Activity;
 use crate::activity::audit::Audit;
 use crate::app::App;
@@ -289,10 +289,7 @@ impl Server {
             .map_err(|error| ServeError::Audit(config.audit_log.clone(), error))?;
         let standby = self.standby.clone();
         let settings = NodeConfig { standby, ..node_config(config, dialer).await? };
-        let start = Node::start(settings);
-        let started = self.consensus.run(start).await;
-        let (node, reader) =
-            started.inspect_err(|error| log_replacement_commands(config, error))?;
+        let (node, reader) = self.consensus.run(Node::start(settings)).await?;
         let own_dir = node.data_dir().filter(|_| !node.waits_for_majority());
         let events = own_dir
             .map(|dir| events::begin(dir.member_dir(), &config.name, node.status().member_id));

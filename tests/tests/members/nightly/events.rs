@@ -252,7 +252,7 @@ fn an_emptied_member_that_starts_first_ends_once_the_others_run() {
     eventually("it has founded a cluster", || cluster.data_dir(0).join("member/events").exists());
     (1..3).for_each(|member| cluster.spawn(member));
     let log = cluster.expect_exit(0, 1);
-    assert!(log.contains("its data directory was lost") && log.contains("member remove"), "{log}");
+    assert!(log.contains("its data directory was lost") && log.contains("--rejoin"), "{log}");
 }
 
 #[tokio::test]

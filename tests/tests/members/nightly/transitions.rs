@@ -200,9 +200,9 @@ async fn a_member_with_a_copy_from_when_it_was_alone_answers_nothing() {
     // Start it twice, as a supervisor that restarts failed processes would.
     for start in 1..=2 {
         let log = ends_without_an_answer(&mut cluster, 0, &[1, 2]).await;
-        assert!(log.contains(&format!("member remove {id:x}")), "start {start}: {log}");
+        assert!(log.contains("--rejoin"), "start {start}: {log}");
     }
-    // Do what the member's log advises: remove the member and add it again.
+    // etcd's way to replace a member works, too.
     calls::remove_member(&channel, id).await;
     std::fs::remove_dir_all(cluster.data_dir(0)).expect("removed");
     calls::add_member(&cluster, 1, 0, false).await;

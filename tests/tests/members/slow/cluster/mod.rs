@@ -297,11 +297,11 @@ async fn a_member_with_an_older_copy_of_its_data_ends_and_hurts_nobody() {
     assert!(!status.success(), "{}", cluster.log_tail(victim));
     let log = cluster.log_tail(victim);
     assert!(log.contains(&format!("member {id:x} had its log up to")), "{log}");
-    assert!(log.contains(&format!("etcdctl member remove {id:x}")), "{log}");
+    assert!(log.contains("--rejoin"), "{log}");
     all_see_all(&cluster, &[leader, other], "meanwhile").await;
     assert_eq!(cluster.leader().await, leader, "{}", cluster.log_tail(leader));
 
-    // Do what the member's log advises: remove the member and add it again.
+    // etcd's way to replace a member works, too.
     calls::remove_member(&cluster.channel(leader), id).await;
     std::fs::remove_dir_all(cluster.data_dir(victim)).expect("removed");
     calls::add_member(&cluster, leader, victim, false).await;
