@@ -50,7 +50,7 @@ impl std::fmt::Debug for Key {
 impl Key {
     fn public(key: impl age::Recipient + ToString + Send + Sync + 'static) -> Self {
         let text = key.to_string();
-        let print = Sha256::digest(&text)[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        let print = hex::encode(&Sha256::digest(&text)[..8]);
         let is_post_quantum = text.starts_with("age1pq1");
         Self { public: Arc::new(key), secret: None, print, is_post_quantum }
     }

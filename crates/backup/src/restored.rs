@@ -19,7 +19,7 @@ pub(crate) struct RestoredMember {
 }
 
 fn digest(text: &str) -> String {
-    Sha256::digest(text)[..6].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&Sha256::digest(text)[..6])
 }
 
 impl RestoredMember {

@@ -39,7 +39,7 @@ impl<T> Hashed<T> {
 
     /// The SHA-256 so far, in hexadecimal digits.
     pub(super) fn sha256(&self) -> String {
-        self.sha256.clone().finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.sha256.clone().finalize())
     }
 }
 

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use chrono::{DateTime, NaiveDate, NaiveDateTime};
 use serde::{Deserialize, Serialize};
-use time::{Date, Month, OffsetDateTime};
 
 /// The beginning of the year 10000. Unit: seconds since 1970.
 const SECONDS_MAX: u64 = 253_402_300_800;
@@ -27,27 +27,17 @@ impl UtcTime {
     pub fn parse(text: &str) -> Option<Self> {
         let text = text.trim();
         let in_utc = text.strip_suffix('Z').or_else(|| text.strip_suffix(" UTC"));
-        let text = in_utc.unwrap_or(text);
-        let (date, clock) = text.split_once(['T', ' ']).unwrap_or((text, "0:0"));
-        let (clock, offset) = split_offset(clock)?;
-        if in_utc.is_some() && offset != 0 {
-            return None;
-        }
-        let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, ""));
-        if !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
-            return None;
-        }
-        let [year, month, day] = numbers(date)?[..] else { return None };
-        let (hour, minute, second) = match numbers(clock)?[..] {
-            [hour, minute] if fraction.is_empty() => (hour, minute, 0),
-            [hour, minute, second] => (hour, minute, second),
-            _ => return None,
-        };
-        let byte = |number: u16| u8::try_from(number).ok();
-        let month = Month::try_from(byte(month)?).ok()?;
-        let date = Date::from_calendar_date(i32::from(year), month, byte(day)?).ok()?;
-        let time = date.with_hms(byte(hour)?, byte(minute)?, byte(second)?).ok()?;
-        Self::from_seconds(u64::try_from(time.assume_utc().unix_timestamp() - offset).ok()?)
+        let text = &in_utc.unwrap_or(text).replace('T', " ").replace(',', ".");
+        // `18:30-05` could also mean five seconds, so an offset after the minutes needs all its digits.
+        let with_offset = ["%F %T%.f%#z", "%F %R%z"].into_iter().filter_map(|format| {
+            let time = DateTime::parse_from_str(text, format).ok()?;
+            (in_utc.is_none() || time.offset().local_minus_utc() == 0).then(|| time.naive_utc())
+        });
+        let plain = ["%F %T%.f", "%F %R", "%F %H-%M-%S", "%F %H-%M"].into_iter();
+        let plain = plain.filter_map(|format| NaiveDateTime::parse_from_str(text, format).ok());
+        let day = NaiveDate::parse_from_str(text, "%F").ok().map(NaiveDateTime::from);
+        let time = with_offset.chain(plain).chain(day).next()?;
+        Self::from_seconds(time.and_utc().timestamp().try_into().ok()?)
     }
 
     /// `None`: the year has more than four digits.
@@ -76,37 +66,10 @@ impl UtcTime {
     }
 }
 
-/// Takes an offset such as `+01:00` or `-0500` from the end of a time of day, and returns it in seconds. In a
-/// time without colons, dashes stand for them.
-fn split_offset(clock: &str) -> Option<(&str, i64)> {
-    let is_sign = |letter| letter == '+' || (letter == '-' && clock.contains(':'));
-    let Some(at) = clock.find(is_sign) else { return Some((clock, 0)) };
-    let (clock, offset) = clock.split_at(at);
-    let clock = clock.trim_end();
-    let mut digits = offset[1..].replacen(':', "", 1);
-    // `18:30-05` could also mean five seconds.
-    if digits.len() == 2 && (offset.starts_with('+') || clock.matches(':').count() == 2) {
-        digits += "00";
-    }
-    let is_number = digits.len() == 4 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    let number = digits.parse::<i64>().ok().filter(|_| is_number)?;
-    let hours = number / 100;
-    let minutes = number % 100;
-    let sign = if offset.starts_with('-') { -1 } else { 1 };
-    (hours < 24 && minutes < 60).then_some((clock, sign * (hours * 60 + minutes) * 60))
-}
-
-fn numbers(text: &str) -> Option<Vec<u16>> {
-    text.split(['-', ':']).map(|part| part.parse().ok()).collect()
-}
-
 impl fmt::Display for UtcTime {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let time = OffsetDateTime::from(UNIX_EPOCH + Duration::from_secs(self.0));
-        let (year, month, day) = time.to_calendar_date();
-        let (hour, minute, second) = time.to_hms();
-        let month = u8::from(month);
-        write!(out, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+        let time = DateTime::from_timestamp(self.0.cast_signed(), 0).ok_or(fmt::Error)?;
+        write!(out, "{}", time.format("%FT%TZ"))
     }
 }
 

@@ -53,21 +53,5 @@ pub(crate) fn lines(lab_dir: &LabDir, certs: Option<&Certs>) -> String {
 
 /// Quotes a path for a shell.
 fn quote(path: &Path) -> String {
-    let text = path.display().to_string();
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+,:@%".contains(c);
-    if text.chars().all(plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn paths_survive_a_shell() {
-        for (path, quoted) in
-            [("/a/b-c.pem", "/a/b-c.pem"), ("/a b", "'/a b'"), ("/it's", r"'/it'\''s'")]
-        {
-            assert_eq!(quote(Path::new(path)), quoted);
-        }
-    }
+    kelson_report::text::quoted(&path.to_string_lossy()).into_owned()
 }

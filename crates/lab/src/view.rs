@@ -128,19 +128,12 @@ impl LabView {
     /// The table as text, at its full width.
     pub(crate) fn text(&self) -> String {
         let columns = self.columns();
-        let widths: Vec<usize> = columns.iter().map(TableColumn::width).collect();
-        let line = |cells: Vec<&str>| {
-            let padded = cells.iter().zip(&columns).zip(&widths).map(|((cell, column), width)| {
-                if column.right { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
-            });
-            padded.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-        };
-        let mut lines = vec![line(columns.iter().map(|column| column.title).collect())];
-        for index in 0..self.members.len() {
-            lines.push(line(columns.iter().map(|column| column.cells[index].as_str()).collect()));
-        }
-        lines.push(self.summary());
-        lines.join("\n")
+        let right = Vec::from_iter((0..columns.len()).filter(|at| columns[*at].right));
+        let titles = Vec::from_iter(columns.iter().map(|column| column.title));
+        let row =
+            |at: usize| Vec::from_iter(columns.iter().map(|column| column.cells[at].as_str()));
+        let rows = std::iter::once(titles).chain((0..self.members.len()).map(row));
+        kelson_report::text::columns(rows, &right) + &self.summary()
     }
 
     /// The whole view as JSON.

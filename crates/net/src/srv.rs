@@ -122,7 +122,7 @@ async fn addresses(host: &str, port: u16) -> Vec<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dns::tests::serve;
+    use crate::dns::tests::{knowing, srv};
 
     fn config(arguments: &[&str]) -> Config {
         let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
@@ -134,19 +134,17 @@ mod tests {
 
     #[tokio::test]
     async fn this_member_is_found_by_its_address_and_others_are_numbered() {
-        let records = vec![
-            (0, 0, 2380, "a.example.invalid"),
-            (0, 0, 2381, "localhost"),
-            (0, 0, 2382, "b.example.invalid"),
-        ];
-        // These name this member, too, but with a scheme that it does not advertise.
-        let secure = vec![(0, 0, 2380, "c.example.invalid"), (0, 0, 2381, "localhost")];
-        let records = vec![
-            ("_etcd-server-ssl-blue._tcp.example.com", secure),
-            ("_etcd-server-blue._tcp.example.com", records),
-        ];
-        let server = serve(records, false).await;
-        let resolver = Resolver::with_server(server);
+        let plain = "_etcd-server-blue._tcp.example.com";
+        let secure = "_etcd-server-ssl-blue._tcp.example.com";
+        let resolver = knowing(vec![
+            (plain, srv(0, 2380, "127.0.0.2")),
+            (plain, srv(0, 2381, "localhost")),
+            (plain, srv(0, 2382, "127.0.0.3")),
+            // These records name this member, too, but with a scheme that it does not advertise.
+            (secure, srv(0, 2380, "127.0.0.4")),
+            (secure, srv(0, 2381, "localhost")),
+        ])
+        .await;
         let mut flags = vec![
             "--name=me",
             "--initial-advertise-peer-urls=http://127.0.0.1:2381",
@@ -156,9 +154,9 @@ mod tests {
         let members = discover(&config(&flags), &resolver).await.expect("found");
         let url = |text: &str| vec![text.to_owned()];
         let expected = [
-            ("1".to_owned(), url("http://a.example.invalid:2380")),
+            ("1".to_owned(), url("http://127.0.0.2:2380")),
             ("me".to_owned(), url("http://localhost:2381")),
-            ("2".to_owned(), url("http://b.example.invalid:2382")),
+            ("2".to_owned(), url("http://127.0.0.3:2382")),
         ];
         assert_eq!(members, expected);
 

@@ -4,7 +4,8 @@
 use std::borrow::Cow;
 use std::time::SystemTime;
 
-use time::OffsetDateTime;
+use chrono::{DateTime, SecondsFormat, Utc};
+use comfy_table::{CellAlignment, Table, presets};
 
 /// Printable UTF-8 stays as it is. A backslash is doubled, and other bytes are written as a shell's
 /// `$'...'` reads them: `\n`, `\x1b`.
@@ -58,7 +59,8 @@ fn is_hidden(letter: char) -> bool {
         || matches!(letter, '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 
-/// A size as etcd's tools write it: `20 kB`, `1.5 MB`.
+/// A size as etcd's tools write it: `20 kB`, `1.5 MB`. The crate bytesize has a fixed number of decimals,
+/// which `sizes_are_written_like_etcds` refuses.
 #[must_use]
 pub fn human(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
@@ -81,21 +83,33 @@ pub fn human(bytes: u64) -> String {
 /// Formats a time as `2006-01-02T15:04:05.000000Z`.
 #[must_use]
 pub fn timestamp(time: SystemTime) -> String {
-    let time = OffsetDateTime::from(time);
-    let (year, month, day) = time.to_calendar_date();
-    let (hour, minute, second, micros) = time.to_hms_micro();
-    let month = u8::from(month);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
+    DateTime::<Utc>::from(time).to_rfc3339_opts(SecondsFormat::Micros, true)
 }
 
 /// Quotes a word for a shell, if it needs quotes.
 #[must_use]
 pub fn quoted(word: &str) -> Cow<'_, str> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+[]".contains(c);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => Cow::Borrowed(word),
-        false => Cow::Owned(format!("'{}'", word.replace('\'', r"'\''"))),
+    shlex::Quoter::new().allow_nul(true).quote(word).expect("only a NUL could be refused")
+}
+
+/// Aligns rows in columns, two spaces apart. The columns with the numbers in `right` are aligned to the right.
+#[must_use]
+pub fn columns<R: IntoIterator<Item: ToString>>(
+    rows: impl IntoIterator<Item = R>,
+    right: &[usize],
+) -> String {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING);
+    for row in rows {
+        table.add_row(row.into_iter().map(|cell| cell.to_string()));
     }
+    for (at, column) in table.column_iter_mut().enumerate() {
+        column.set_padding((0, 2));
+        if right.contains(&at) {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    table.trim_fmt() + "\n"
 }
 
 #[cfg(test)]
@@ -113,12 +127,17 @@ mod tests {
 
     #[test]
     fn words_are_quoted_only_where_a_shell_needs_it() {
-        for (word, expected) in
-            [("https://[::1]:2380", "https://[::1]:2380"), ("a b", "'a b'"), ("", "''")]
-        {
-            assert_eq!(quoted(word), expected);
+        assert_eq!(quoted("https://a:2380/b-c"), "https://a:2380/b-c");
+        for word in ["a b", "", "it's", "https://[::1]:2380", "$a"] {
+            assert_ne!(quoted(word), word);
+            assert_eq!(shlex::split(&quoted(word)), Some(vec![word.to_owned()]));
         }
-        assert_eq!(quoted("it's"), r"'it'\''s'");
+    }
+
+    #[test]
+    fn columns_are_as_wide_as_their_widest_cell() {
+        let rows = [["KEY", "N", "NOTE"], ["鍵鍵", "100", ""]];
+        assert_eq!(columns(rows, &[1]), "KEY     N  NOTE\n鍵鍵  100\n");
     }
 
     #[test]

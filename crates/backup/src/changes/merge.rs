@@ -84,7 +84,7 @@ impl RecoveryPoint<'_> {
         })?;
         let digest = writer.finish(tables.finish()).map_err(failed)?;
         fs::remove_file(base).map_err(BackupError::io("remove", base))?;
-        Ok((path, digest.iter().map(|byte| format!("{byte:02x}")).collect()))
+        Ok((path, hex::encode(digest)))
     }
 }
 

@@ -27,7 +27,10 @@ impl Trailers {
     pub(super) fn take(&mut self, field: &Field) {
         match &field.name[..] {
             b"grpc-status" => self.code = Some(Code::from_bytes(&field.value)),
-            b"grpc-message" if !field.value.is_empty() => self.text = unescape(&field.value),
+            b"grpc-message" if !field.value.is_empty() => {
+                self.text =
+                    percent_encoding::percent_decode(&field.value).decode_utf8_lossy().into_owned()
+            }
             b":status" if field.value != "200" => {
                 self.text = format!("HTTP status {}", String::from_utf8_lossy(&field.value));
             }
@@ -44,24 +47,4 @@ impl Trailers {
             code => Err(Refusal { code, text: self.text }),
         }
     }
-}
-
-/// Reads a text whose special characters are written as in `%20`.
-fn unescape(mut text: &[u8]) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    while let [first, rest @ ..] = text {
-        let digits = rest.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        match byte.filter(|_| *first == b'%') {
-            Some(byte) => {
-                bytes.push(byte);
-                text = &rest[2..];
-            }
-            None => {
-                bytes.push(*first);
-                text = rest;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }

@@ -2,6 +2,7 @@
 
 use kelson_backup::changes::{Catalog, Gap, ListedTimeline, Range, RecoveryPoints, Stretch};
 use kelson_backup::{Backup, BackupError, Found, Repository};
+use kelson_report::text::columns;
 use serde_json::{Value, json};
 
 use crate::tools::human;
@@ -62,58 +63,51 @@ fn problem(backup: &Backup) -> Option<&String> {
 }
 
 fn recovery_points(stretches: &[Stretch<'_>], has_several: bool) -> String {
-    let row = |[from, to, revisions, cluster, timeline]: [&str; 5]| {
-        let timeline = if has_several { timeline } else { "" };
-        let row = format!("{from:<20}  {to:<20}  {revisions:<24}  {cluster:<16}  {timeline}");
-        format!("{}\n", row.trim_end())
-    };
-    let mut text =
-        format!("\nRecovery points:\n{}", row(["FROM", "TO", "REVISIONS", "CLUSTER", "TIMELINE"]));
+    let mut rows = vec![["FROM", "TO", "REVISIONS", "CLUSTER", "TIMELINE"].map(str::to_owned)];
     for stretch in stretches {
         let Range { cluster_id, from: (from, first), until: (until, last) } = stretch.range;
         let revisions = format!("{first} to {last}");
-        text +=
-            &row([&from.to_string(), &until.to_string(), &revisions, cluster_id, &stretch.history]);
+        rows.push(
+            [&from.to_string(), &until.to_string(), &revisions, cluster_id, &stretch.history]
+                .map(str::to_owned),
+        );
         for (from, until) in &stretch.untimed {
-            text +=
-                &row([&from.to_string(), &until.to_string(), "only with --to-revision", "", ""]);
+            rows.push(
+                [&from.to_string(), &until.to_string(), "only with --to-revision", "", ""]
+                    .map(str::to_owned),
+            );
         }
     }
-    text
+    let rows = rows.iter().map(|row| &row[..if has_several { 5 } else { 4 }]);
+    format!("\nRecovery points:\n{}", columns(rows, &[]))
 }
 
 fn table(catalog: &Catalog, has_several: bool) -> String {
-    const ENCRYPTED: &str = "yes (encrypted)";
-    let width = if catalog.backups.iter().any(Backup::lacks_secret) { ENCRYPTED.len() } else { 8 };
-    let names = catalog.backups.iter().map(|backup| backup.found.name().to_string().len());
-    let name_width = names.max().unwrap_or(0);
-    let row = |[name, revision, size, verified, cluster, timeline]: [&str; 6]| {
-        let last =
-            if has_several { format!("{cluster:<16}  {timeline}") } else { cluster.to_owned() };
-        format!("{name:<name_width$}  {revision:>12}  {size:>8}  {verified:<width$}  {last}")
-    };
-    let mut text = row(["NAME", "REVISION", "SIZE", "VERIFIED", "CLUSTER", "TIMELINE"]) + "\n";
+    let mut rows = vec![
+        ["NAME", "REVISION", "SIZE", "VERIFIED", "CLUSTER", "TIMELINE", ""].map(str::to_owned),
+    ];
     for backup in &catalog.backups {
         let Backup { found: Found { revision, record, .. }, history: timeline, .. } = backup;
-        let size = record.as_ref().map_or("?".to_owned(), |record| human(record.size));
-        let cluster = record.as_ref().map_or("?", |record| record.cluster_id.as_str());
         let verified = match is_verified(backup) {
-            true if backup.lacks_secret() => ENCRYPTED,
+            true if backup.lacks_secret() => "yes (encrypted)",
             true => "yes",
             false => "no",
         };
-        text += &row([
-            &backup.found.name().to_string(),
-            &revision.to_string(),
-            &size,
-            verified,
-            cluster,
-            timeline,
+        rows.push([
+            backup.found.name().to_string(),
+            revision.to_string(),
+            record.as_ref().map_or("?".to_owned(), |record| human(record.size)),
+            verified.to_owned(),
+            record.as_ref().map_or("?", |record| record.cluster_id.as_str()).to_owned(),
+            timeline.to_string(),
+            problem(backup).map(|problem| format!("cannot be used: {problem}")).unwrap_or_default(),
         ]);
-        text.extend(problem(backup).map(|problem| format!("  cannot be used: {problem}")));
-        text += "\n";
     }
-    text
+    let mut rows = Vec::from_iter(rows.into_iter().map(Vec::from));
+    if !has_several {
+        rows.iter_mut().for_each(|row| drop(row.remove(5)));
+    }
+    columns(rows, &[1, 2])
 }
 
 fn as_json(

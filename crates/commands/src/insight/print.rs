@@ -2,7 +2,7 @@
 
 use kelson_report::model::{Finding, Report};
 use kelson_report::tables::{self, Cell, Table};
-use ratatui::text::Span;
+use kelson_report::text::columns;
 
 pub(super) const RESTRICTED: &str = "Clients, and keys that you may not read, are left out: use --user root. A login needs a leader, and so does a member that has just started.\n";
 
@@ -61,23 +61,16 @@ pub(super) fn table(table: &Table, rows_max: usize) -> String {
     if rows.is_empty() {
         return String::new();
     }
-    let mut lines = vec![String::new(); rows.len() + 1];
-    for (at, heading) in table.columns.iter().map(|name| name.to_uppercase()).enumerate() {
-        let cells = rows.iter().map(|row| row.get(at));
-        let is_number = cells.clone().flatten().any(|cell| cell.1.is_some());
-        let texts =
-            std::iter::once(&heading[..]).chain(cells.map(|cell| cell.map_or("", |cell| &cell.0)));
-        let width = |text: &str| Span::raw(text).width();
-        let widest = texts.clone().map(width).max().unwrap_or(0);
-        for (line, text) in lines.iter_mut().zip(texts) {
-            let gap = " ".repeat(widest - width(text));
-            line.extend(if is_number { ["  ", &gap, text] } else { ["  ", text, &gap] });
-        }
-    }
+    let is_number =
+        |at: &usize| rows.iter().any(|row| row.get(*at).is_some_and(|it| it.1.is_some()));
+    let right = Vec::from_iter((0..table.columns.len()).filter(is_number));
+    let titles = Vec::from_iter(table.columns.iter().map(|name| name.to_uppercase()));
+    let cells = rows.iter().map(|row| Vec::from_iter(row.iter().map(|cell| cell.0.clone())));
+    let lines = columns(std::iter::once(titles).chain(cells), &right);
     let mut text = format!("\n{}", table.title);
     if rows.len() < table.rows.len() {
         text += &format!(" (first {})", rows.len());
     }
-    text.extend(lines.iter().flat_map(|line| ["\n", line.trim_end()]));
+    text.extend(lines.lines().flat_map(|line| ["\n  ", line]));
     text + "\n"
 }

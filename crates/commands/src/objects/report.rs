@@ -64,11 +64,11 @@ pub(super) fn print_counts(plan: &Plan<'_>, request: &Request<'_>) {
         };
         *others.entry(remark).or_default() += 1;
     }
-    let width = kinds.keys().map(String::len).max().unwrap_or(0).max("KIND".len());
     if !kinds.is_empty() {
-        out(&format!("{:<width$}  COUNT\n", "KIND"));
+        let rows = kinds.iter().map(|(kind, count)| [kind.clone(), count.to_string()]);
+        let titles = ["KIND", "COUNT"].map(str::to_owned);
+        out(&kelson_report::text::columns(std::iter::once(titles).chain(rows), &[1]));
     }
-    kinds.iter().for_each(|(kind, count)| out(&format!("{kind:<width$}  {count:>5}\n")));
     let verb = if request.is_dry { "would restore" } else { "restored" };
     let noun = if request.speaks_of_keys { "keys" } else { "objects" };
     out(&format!("{verb} {} of {} {noun}\n", kinds.values().sum::<usize>(), plan.fates.len()));

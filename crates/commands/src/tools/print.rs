@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use clap::ArgMatches;
+use comfy_table::{Cell, CellAlignment, ContentLineStyle, LineStyle, Table, presets};
 pub(crate) use kelson_report::text::human;
 
 use super::ToolError;
@@ -73,25 +74,17 @@ fn fields(columns: &[ResultColumn]) -> String {
 
 /// Rows with lines around them. The titles are printed in capitals.
 pub fn table(titles: &[&str], rows: &[Vec<String>]) -> String {
-    let titles: Vec<String> = titles.iter().map(|title| title.to_uppercase()).collect();
-    let width = |column: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(column)).chain(titles.get(column));
-        cells.map(|cell| cell.chars().count()).max().unwrap_or_default()
+    let bars = ContentLineStyle::new('│', '│', '│');
+    let rule = if rows.is_empty() {
+        LineStyle::none()
+    } else {
+        LineStyle::new('├', '─', '┼', '┤')
     };
-    let widths: Vec<usize> = (0..titles.len()).map(width).collect();
-    let line = |left: &str, cross: &str, right: &str| {
-        let bars: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
-        format!("{left}{}{right}\n", bars.join(cross))
-    };
-    let cells = |row: &[String], format: &dyn Fn(&str, usize) -> String| {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format(cell, *width));
-        format!("│ {} │\n", cells.collect::<Vec<_>>().join(" │ "))
-    };
-    let mut text = line("┌", "┬", "┐");
-    text += &cells(&titles, &|cell, width| format!("{cell:^width$}"));
-    if !rows.is_empty() {
-        text += &line("├", "┼", "┤");
-    }
-    rows.iter().for_each(|row| text += &cells(row, &|cell, width| format!("{cell:>width$}")));
-    text + &line("└", "┴", "┘")
+    let style = presets::UTF8_FULL_CONDENSED.header_lines(bars).content_lines(bars);
+    let title = |title: &&str| Cell::new(title.to_uppercase()).set_alignment(CellAlignment::Center);
+    let mut table = Table::new();
+    table.load_style(style.header_separator(rule));
+    table.set_header(titles.iter().map(title)).add_rows(rows);
+    table.column_iter_mut().for_each(|column| column.set_cell_alignment(CellAlignment::Right));
+    format!("{table}\n")
 }

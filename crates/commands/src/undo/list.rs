@@ -217,13 +217,5 @@ fn table(rows: &[Row]) -> String {
             lines.push(["", &format!("  and {more} more"), "", "", ""].map(str::to_owned));
         }
     }
-    let [a, b, c, d] =
-        [0, 1, 2, 3].map(|at| lines.iter().map(|line| line[at].chars().count()).max().unwrap_or(0));
-    let line = |[time, deleted, objects, size, command]: &[String; 5]| {
-        format!("{time:<a$}  {deleted:<b$}  {objects:>c$}  {size:>d$}  {command}")
-            .trim_end()
-            .to_owned()
-            + "\n"
-    };
-    lines.iter().map(line).collect()
+    kelson_report::text::columns(lines, &[2, 3])
 }

@@ -454,10 +454,5 @@ impl RunningLab {
 
 /// Adds the time of day in UTC, as in the members' logs.
 fn stamped(text: &str) -> String {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    let seconds = now.map_or(0, |since| since.as_secs()) % 86_400;
-    let hour = seconds / 3600;
-    let minute = seconds / 60 % 60;
-    let second = seconds % 60;
-    format!("{hour:02}:{minute:02}:{second:02} {text}")
+    format!("{} {text}", &kelson_report::text::timestamp(SystemTime::now())[11..19])
 }

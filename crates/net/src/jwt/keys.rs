@@ -16,8 +16,8 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 enum Family {
     Hmac(hmac::Algorithm),
     Rsa(&'static dyn RsaEncoding),
-    /// With the object identifier of the curve, and the length of a public key in bytes.
-    Ecdsa(&'static EcdsaSigningAlgorithm, &'static [u8], usize),
+    /// With the length of a public key in bytes.
+    Ecdsa(&'static EcdsaSigningAlgorithm, usize),
     Ed25519,
 }
 
@@ -34,9 +34,6 @@ pub(super) struct Algorithm {
 const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01];
 const EC: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01];
 const ED25519: &[u8] = &[0x2b, 0x65, 0x70];
-const P256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
-const P384: &[u8] = &[0x2b, 0x81, 0x04, 0x00, 0x22];
-const P521: &[u8] = &[0x2b, 0x81, 0x04, 0x00, 0x23];
 
 impl Algorithm {
     pub(super) fn name(self) -> &'static str {
@@ -78,17 +75,17 @@ fn all() -> [Algorithm; 13] {
         row("PS512", Family::Rsa(&s::RSA_PSS_SHA512), &s::RSA_PSS_2048_8192_SHA512),
         row(
             "ES256",
-            Family::Ecdsa(&s::ECDSA_P256_SHA256_FIXED_SIGNING, P256, 65),
+            Family::Ecdsa(&s::ECDSA_P256_SHA256_FIXED_SIGNING, 65),
             &s::ECDSA_P256_SHA256_FIXED,
         ),
         row(
             "ES384",
-            Family::Ecdsa(&s::ECDSA_P384_SHA384_FIXED_SIGNING, P384, 97),
+            Family::Ecdsa(&s::ECDSA_P384_SHA384_FIXED_SIGNING, 97),
             &s::ECDSA_P384_SHA384_FIXED,
         ),
         row(
             "ES512",
-            Family::Ecdsa(&s::ECDSA_P521_SHA512_FIXED_SIGNING, P521, 133),
+            Family::Ecdsa(&s::ECDSA_P521_SHA512_FIXED_SIGNING, 133),
             &s::ECDSA_P521_SHA512_FIXED,
         ),
         row("EdDSA", Family::Ed25519, &s::ED25519),
@@ -199,39 +196,16 @@ fn private_key(algorithm: Algorithm, pem: &[u8]) -> Result<Signer, String> {
             let pair = pair.map_err(|error| error.to_string())?;
             Ok(Signer::Rsa(Box::new(pair), encoding))
         }
-        (Family::Ecdsa(kind, curve, _), PrivateKeyDer::Sec1(der)) => {
-            ecdsa(kind, &wrap_sec1(curve, der.secret_sec1_der()))
+        (Family::Ecdsa(kind, _), der) => {
+            let pair = EcdsaKeyPair::from_private_key_der(kind, der.secret_der());
+            pair.map(Signer::Ecdsa).map_err(|error| error.to_string())
         }
-        (Family::Ecdsa(kind, ..), PrivateKeyDer::Pkcs8(der)) => ecdsa(kind, der.secret_pkcs8_der()),
         (Family::Ed25519, PrivateKeyDer::Pkcs8(der)) => {
             let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der());
             pair.map(Signer::Ed25519).map_err(|error| error.to_string())
         }
         _ => Err(other_kind()),
     }
-}
-
-fn ecdsa(kind: &'static EcdsaSigningAlgorithm, pkcs8: &[u8]) -> Result<Signer, String> {
-    let pair = EcdsaKeyPair::from_pkcs8(kind, pkcs8);
-    pair.map(Signer::Ecdsa).map_err(|error| error.to_string())
-}
-
-/// Converts a private key from the older SEC1 format to PKCS #8 (RFC 5208).
-fn wrap_sec1(curve: &[u8], key: &[u8]) -> Vec<u8> {
-    let algorithm = der(0x30, &[der(0x06, &[EC.to_vec()]), der(0x06, &[curve.to_vec()])]);
-    der(0x30, &[vec![0x02, 1, 0], algorithm, der(0x04, &[key.to_vec()])])
-}
-
-/// Encodes a value in DER: tag, length, content.
-fn der(tag: u8, parts: &[Vec<u8>]) -> Vec<u8> {
-    let content = parts.concat();
-    let bytes = content.len().to_be_bytes();
-    let significant = &bytes[bytes.iter().take_while(|byte| **byte == 0).count()..];
-    let length = match content.len() {
-        short @ 0..0x80 => vec![short as u8],
-        _ => [&[0x80 | significant.len() as u8], significant].concat(),
-    };
-    [vec![tag], length, content].concat()
 }
 
 /// The raw public key from a PEM file that contains a public key or a certificate.
@@ -249,7 +223,7 @@ fn public_key(algorithm: Algorithm, pem: &[u8]) -> Result<Vec<u8>, String> {
 fn bare(algorithm: Algorithm, info: &SubjectPublicKeyInfo<'_>) -> Result<Vec<u8>, String> {
     let key = info.subject_public_key.data.to_vec();
     let has_size = match algorithm.family {
-        Family::Ecdsa(_, _, point) => key.len() == point,
+        Family::Ecdsa(_, point) => key.len() == point,
         Family::Rsa(_) | Family::Ed25519 | Family::Hmac(_) => true,
     };
     let is_kind = info.algorithm.algorithm.as_bytes() == algorithm.key_oid();

@@ -2,8 +2,7 @@
 //! Only the algorithm that the flag sets is accepted, whatever a token's header says. The keys are
 //! read once, and there is no other state: every member with the key accepts every token.
 //!
-//! The crate jsonwebtoken does not read EC keys as `openssl ecparam` writes them, which etcd
-//! accepts.
+//! The crate jsonwebtoken has no ES512, which etcd accepts: `all_algorithms_sign_and_check` needs it.
 
 mod keys;
 

@@ -57,6 +57,7 @@ fn all_algorithms_sign_and_check() {
         ),
         (&["ES256"][..], generated(&rcgen::PKCS_ECDSA_P256_SHA256)),
         (&["ES384"][..], generated(&rcgen::PKCS_ECDSA_P384_SHA384)),
+        (&["ES512"][..], generated(&rcgen::PKCS_ECDSA_P521_SHA512)),
         (&["EdDSA"][..], generated(&rcgen::PKCS_ED25519)),
     ];
     for method in ["HS256", "HS384", "HS512"] {

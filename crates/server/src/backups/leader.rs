@@ -102,14 +102,13 @@ pub(super) fn check_disk(app: &App) -> io::Result<()> {
 }
 
 pub(super) fn cluster(app: &App) -> Cluster {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let own = hex(&app.node.storage_uuid());
+    let own = hex::encode(app.node.storage_uuid());
     let status = app.node.status();
     let mut members = app.reader.members();
     // A member publishes its client URLs when it starts. The first backup may be faster.
     members.retain(|member| !member.client_ur_ls.is_empty() || member.id == status.member_id);
     let others = members.iter().filter_map(|member| app.reader.storage_uuid(member.id));
-    let others = others.map(|id| hex(&id)).filter(|id| *id != own);
+    let others = others.map(hex::encode).filter(|id| *id != own);
     Cluster {
         id: format!("{:x}", status.cluster_id),
         data_dirs: std::iter::once(own.clone()).chain(others).collect(),

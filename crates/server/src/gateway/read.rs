@@ -1,8 +1,8 @@
 //! Parses JSON into messages, by protobuf's JSON mapping with the options that etcd sets for its
 //! gateway: field names as in the .proto files or in camel case, 64-bit integers as strings or
-//! numbers, enums by name or number, unknown fields ignored. The parser is hand-written so that
-//! clients get the error texts of Go's protobuf library, with line and column. `values` has already
-//! checked the JSON grammar.
+//! numbers, enums by name or number, unknown fields ignored. `values` has already checked the
+//! grammar. prost-reflect's parser refuses requests that etcd serves, such as `"limit":"1.0"` in the golden
+//! script `gateway/errors`.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
 //! Splits a stream of bytes into JSON values and checks their grammar. The error texts are those of
-//! Go's JSON decoder, because etcd's clients see them. `read` parses the values. A value above the
-//! size limit is refused.
+//! Go's JSON decoder, because etcd's clients see them: with serde_json, the golden script `gateway/errors`
+//! fails. `read` parses the values. A value above the size limit is refused.
 
 use bytes::{Bytes, BytesMut};
 

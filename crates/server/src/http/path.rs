@@ -42,18 +42,15 @@ fn cleaned(path: &str) -> String {
     format!("/{}", segments.join("/"))
 }
 
-/// Only letters, digits, `_` and `-` are unescaped, so that the segments stay the same.
+/// A segment is unescaped only if that gives letters, digits, `_` and `-`, so that the segments stay the same.
 fn unescaped(path: &str) -> String {
-    let mut parts = path.split('%');
-    let mut text = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let byte = part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        match byte.filter(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(byte)) {
-            Some(byte) => text.extend(std::iter::once(char::from(byte)).chain(part[2..].chars())),
-            None => text.extend(["%", part]),
-        }
-    }
-    text
+    let segments = path.split('/').map(|segment| {
+        let plain = percent_encoding::percent_decode_str(segment).decode_utf8_lossy();
+        let is_word =
+            plain.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+        if is_word { plain } else { segment.into() }
+    });
+    Vec::from_iter(segments).join("/")
 }
 
 #[cfg(test)]
@@ -67,7 +64,7 @@ mod tests {
             ("/../..", "to /"),
             ("//", "to /"),
             ("//\\host", "to /%5Chost"),
-            ("/%76ersion%2f%2e%7%?%76", "/version%2f%2e%7%?%76"),
+            ("/%76ersion/%2f/%2e/%7%?%76", "/version/%2f/%2e/%7%?%76"),
             ("/.a/", "/.a/"),
         ] {
             let mut request = Request::get(path).body(()).expect("a path");

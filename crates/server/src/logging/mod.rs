@@ -36,9 +36,10 @@ const QUIET_TARGETS: [&str; 9] =
 /// Targets of which only errors are kept. These parts of openraft warn at every heartbeat and vote
 /// that a member does not answer, while the connection to that member logs the failure once. The
 /// only warning of the storage engine sled is that it cannot run the program `sync`, which is
-/// intended (see `main`).
-const SILENT_TARGETS: [&str; 5] = [
+/// intended (see `main`). A failed lookup of the resolver hickory is returned to its caller.
+const SILENT_TARGETS: [&str; 6] = [
     "sled",
+    "hickory",
     "openraft::core::heartbeat",
     "openraft::core::raft_core",
     "openraft::replication",

@@ -128,13 +128,8 @@ fn around_stamp(path: &Path) -> (String, String) {
 
 /// Other files are not the log's, and must not be deleted.
 fn is_stamp(text: &str) -> bool {
-    let number = |at: usize| text.get(at..at + 2)?.parse::<u8>().ok();
-    let time = || {
-        let month = time::Month::try_from(number(5)?).ok()?;
-        let date = time::Date::from_calendar_date(text.get(..4)?.parse().ok()?, month, number(8)?);
-        date.ok()?.with_hms(number(11)?, number(14)?, number(17)?).ok()
-    };
-    text.replace(|letter: char| letter.is_ascii_digit(), "0") == STAMP && time().is_some()
+    text.replace(|letter: char| letter.is_ascii_digit(), "0") == STAMP
+        && chrono::NaiveDateTime::parse_from_str(text, "%FT%H-%M-%S%.3f").is_ok()
 }
 
 /// The full files, each with the time of its last change and the time in its name; the newest first. The

@@ -81,8 +81,8 @@ async fn initial_members(config: &Config) -> Result<discovery::InitialMembers, S
         return Ok(discovery::service::discover(config).await?);
     }
     if !config.discovery_srv.is_empty() {
-        let resolver = Resolver::from_system()
-            .map_err(|error| DiscoveryError(format!("cannot read /etc/resolv.conf: {error}")))?;
+        let resolver =
+            Resolver::from_system().map_err(|error| DiscoveryError(error.to_string()))?;
         return Ok(discovery::srv::discover(config, &resolver).await?);
     }
     config.cluster_members().map_err(ServeError::Settings)
