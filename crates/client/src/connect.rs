@@ -175,7 +175,7 @@ impl Connector {
     }
 
     /// Ends a connection if a ping stays without an answer.
-    pub fn with_pings(self, interval: Duration, timeout: Duration) -> Connector {
+    pub(crate) fn with_pings(self, interval: Duration, timeout: Duration) -> Connector {
         Connector { ping_interval: interval.max(PING_INTERVAL_MIN), ping_timeout: timeout, ..self }
     }
 

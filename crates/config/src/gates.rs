@@ -146,7 +146,7 @@ impl FeatureGates {
     }
 
     /// Gates that have no effect here but differ from their default, each with the reason.
-    pub fn without_effect(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+    pub(crate) fn without_effect(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         GATES.iter().filter_map(|gate| {
             let reason = gate.without_effect?;
             (self.enabled(gate.name) != gate.default).then_some((gate.name, reason))

@@ -7,17 +7,17 @@ use std::time::Duration;
 /// By how many bytes a gRPC message may exceed [`Limits::max_request_bytes`] before the transport
 /// refuses it. The extra bytes are for the envelope around a request. Source: etcd's
 /// `grpcOverheadBytes`.
-pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
+pub(crate) const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 
 /// The quota in effect when `--quota-backend-bytes` is 0, and the lowest one without the flag.
 pub const DEFAULT_QUOTA_BYTES: i64 = 2 * 1024 * 1024 * 1024;
 
 /// [`Limits::lease_checkpoint`] if the feature gate is on. Source: etcd.
-pub const LEASE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
+pub(crate) const LEASE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The shortest [`Limits::progress_notify_interval`]. As in etcd, shorter settings are raised to
 /// it.
-pub const PROGRESS_NOTIFY_MIN: Duration = Duration::from_millis(100);
+pub(crate) const PROGRESS_NOTIFY_MIN: Duration = Duration::from_millis(100);
 
 /// Limits of requests, from the flags of the same names.
 #[derive(Clone, Debug, PartialEq)]

@@ -13,7 +13,7 @@ pub const PAYLOAD_MAX: usize = 16_384;
 pub const WINDOW_DEFAULT: u32 = 65_535;
 
 /// Largest flow control window.
-pub const WINDOW_MAX: i64 = (1 << 31) - 1;
+pub(crate) const WINDOW_MAX: i64 = (1 << 31) - 1;
 
 /// Frame types.
 pub mod kind {
@@ -23,7 +23,7 @@ pub mod kind {
     pub const PRIORITY: u8 = 2;
     pub const RST_STREAM: u8 = 3;
     pub const SETTINGS: u8 = 4;
-    pub const PUSH_PROMISE: u8 = 5;
+    pub(crate) const PUSH_PROMISE: u8 = 5;
     pub const PING: u8 = 6;
     pub const GOAWAY: u8 = 7;
     pub const WINDOW_UPDATE: u8 = 8;
@@ -36,7 +36,7 @@ pub mod flag {
     pub const ACK: u8 = 0x1;
     pub const END_STREAM: u8 = 0x1;
     pub const END_HEADERS: u8 = 0x4;
-    pub const PADDED: u8 = 0x8;
+    pub(crate) const PADDED: u8 = 0x8;
     pub const PRIORITY: u8 = 0x20;
 }
 
@@ -47,8 +47,8 @@ pub mod setting {
     pub const ENABLE_PUSH: u16 = 2;
     pub const MAX_CONCURRENT_STREAMS: u16 = 3;
     pub const INITIAL_WINDOW_SIZE: u16 = 4;
-    pub const MAX_FRAME_SIZE: u16 = 5;
-    pub const MAX_HEADER_LIST_SIZE: u16 = 6;
+    pub(crate) const MAX_FRAME_SIZE: u16 = 5;
+    pub(crate) const MAX_HEADER_LIST_SIZE: u16 = 6;
 }
 
 /// Why a stream or a connection ends early.
@@ -153,7 +153,7 @@ pub fn put_number(out: &mut Vec<u8>, kind: u8, stream: u32, number: u32) {
 }
 
 /// Appends a GOAWAY frame. `last` is the newest stream that is still served.
-pub fn put_goaway(out: &mut Vec<u8>, last: u32, code: ErrorCode, reason: &str) {
+pub(crate) fn put_goaway(out: &mut Vec<u8>, last: u32, code: ErrorCode, reason: &str) {
     put_header(out, 8 + reason.len(), kind::GOAWAY, 0, 0);
     out.extend_from_slice(&last.to_be_bytes());
     out.extend_from_slice(&(code as u32).to_be_bytes());

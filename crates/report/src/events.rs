@@ -17,7 +17,7 @@ const EVENTS_MAX: usize = 500;
 const TEXT_MAX: usize = 400;
 
 /// The code of a leader that follows a silent one.
-pub const ELECTION: &str = "election";
+pub(crate) const ELECTION: &str = "election";
 /// The code of a start after an end that nobody has asked for.
 pub const CRASH: &str = "crash";
 /// The code of a change of users or roles. Only root sees these.

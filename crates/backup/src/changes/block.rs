@@ -265,7 +265,7 @@ impl TimeIndexEntry {
     }
 
     /// The time for people. `None` if it is not possible.
-    pub fn utc(&self) -> Option<UtcTime> {
+    pub(crate) fn utc(&self) -> Option<UtcTime> {
         UtcTime::from_seconds(self.time)
     }
 }

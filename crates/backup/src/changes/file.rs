@@ -127,7 +127,7 @@ impl ChangeFile {
     }
 
     /// Reads the first block.
-    pub fn first_block(&self, backend: &Backend) -> Result<Block, BackupError> {
+    pub(crate) fn first_block(&self, backend: &Backend) -> Result<Block, BackupError> {
         let empty = || BackupError::damaged(Path::new(&self.name()), "it is empty");
         self.blocks(backend)?.next().unwrap_or_else(|| Err(empty()))
     }

@@ -158,7 +158,7 @@ const MEMO_BLOCK_MAX: usize = 256;
 /// Remembers what the latest blocks meant. Once the table knows all their fields, the calls of a
 /// client begin with equal blocks.
 #[derive(Debug)]
-pub struct Memo<T> {
+pub(crate) struct Memo<T> {
     entries: Vec<(Vec<u8>, T)>,
     /// The state of the table for which the entries are valid.
     changes: u64,
@@ -174,7 +174,7 @@ impl<T> Default for Memo<T> {
 impl<T> Memo<T> {
     /// What this block means, if it is known.
     #[must_use]
-    pub fn find(&self, decoder: &Decoder, block: &[u8]) -> Option<&T> {
+    pub(crate) fn find(&self, decoder: &Decoder, block: &[u8]) -> Option<&T> {
         if self.changes != decoder.changes {
             return None;
         }
@@ -183,7 +183,7 @@ impl<T> Memo<T> {
 
     /// Remembers a block that the decoder has just read. `before` is [`Decoder::changes`] from
     /// before: a block that changed the table means something else the next time.
-    pub fn keep(&mut self, decoder: &Decoder, before: u64, block: &[u8], meaning: T) {
+    pub(crate) fn keep(&mut self, decoder: &Decoder, before: u64, block: &[u8], meaning: T) {
         if before != decoder.changes || block.len() > MEMO_BLOCK_MAX {
             return;
         }

@@ -7,7 +7,8 @@ mod table;
 
 use bytes::Bytes;
 
-pub use decode::{Decoder, Memo};
+pub use decode::Decoder;
+pub(crate) use decode::Memo;
 pub use encode::Encoder;
 
 /// Largest table of recent fields, in both directions. It is the protocol's default.

@@ -18,7 +18,7 @@ use super::job::Job;
 pub use super::share::Share;
 
 /// A response is large from this size on, and so is a connection. Unit: bytes.
-pub const LARGE: usize = 256 << 10;
+pub(crate) const LARGE: usize = 256 << 10;
 /// Responses are sent in chunks of this size. One that fits into a chunk needs no reservation. Unit: bytes.
 pub(crate) const CHUNK: usize = 16 << 10;
 /// A connection may always have this much. Unit: bytes.
@@ -118,7 +118,7 @@ impl Budget {
     }
 
     /// Memory that responses hold. Unit: bytes.
-    pub fn reserved(&self) -> usize {
+    pub(crate) fn reserved(&self) -> usize {
         self.sums.responses.load(Relaxed)
     }
 
@@ -128,7 +128,7 @@ impl Budget {
     }
 
     /// Number of calls that wait for memory.
-    pub fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         Arc::strong_count(&self.waiting) - 1
     }
 

@@ -37,19 +37,19 @@ pub struct Call {
 
 /// What is known about a call so far.
 #[derive(Default)]
-pub struct Notes {
+pub(crate) struct Notes {
     /// Its first key.
-    pub key: Bytes,
+    pub(crate) key: Bytes,
     /// The end of the range that begins there.
-    pub range_end: Bytes,
+    pub(crate) range_end: Bytes,
     /// Empty if it names none.
-    pub user: String,
+    pub(crate) user: String,
     /// Time that it has waited for a majority.
-    pub replication: Duration,
+    pub(crate) replication: Duration,
     /// Time in the store.
-    pub apply: Duration,
+    pub(crate) apply: Duration,
     /// Set for a watch stream.
-    pub watch: Option<Arc<WatchGauges>>,
+    pub(crate) watch: Option<Arc<WatchGauges>>,
     /// What it is about, if that is not a key.
     pub(crate) target: String,
     pub(crate) audited: Audited,
@@ -117,11 +117,11 @@ pub(super) struct Flow {
 
 /// The state of a watch stream, which nobody can ask while its client accepts nothing.
 #[derive(Default)]
-pub struct WatchGauges {
+pub(crate) struct WatchGauges {
     /// Number of its watchers.
-    pub watchers: AtomicUsize,
+    pub(crate) watchers: AtomicUsize,
     /// The revision of the last event that it has prepared.
-    pub revision: AtomicI64,
+    pub(crate) revision: AtomicI64,
     /// Bytes of its prepared responses.
     pub(crate) ready_bytes: AtomicUsize,
     /// Bytes of the events in its queue.
@@ -153,7 +153,7 @@ impl Call {
     }
 
     /// Locks the notes.
-    pub fn notes(&self) -> MutexGuard<'_, Notes> {
+    pub(crate) fn notes(&self) -> MutexGuard<'_, Notes> {
         self.notes.lock()
     }
 

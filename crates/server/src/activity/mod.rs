@@ -37,7 +37,7 @@ use traces::Tracer;
 use window::Window;
 
 /// How often [`Activity::tick`] has to be called.
-pub const TICK: Duration = Duration::from_secs(1);
+pub(crate) const TICK: Duration = Duration::from_secs(1);
 
 /// Most clients that are told apart. Further ones count as one.
 const CLIENTS_MAX: usize = 16_384;

@@ -40,7 +40,7 @@ impl Share {
     }
 
     /// Whether the client reads the store over and over.
-    pub fn is_greedy(&self) -> bool {
+    pub(crate) fn is_greedy(&self) -> bool {
         self.is_greedy.load(Relaxed)
     }
 

@@ -121,13 +121,13 @@ impl Period {
 
 /// A connection with open streams that the other side has ended after a silence.
 #[derive(Clone)]
-pub struct Cut {
+pub(crate) struct Cut {
     /// Whose it was.
-    pub client: Arc<Client>,
+    pub(crate) client: Arc<Client>,
     /// When it ended.
-    pub end: Instant,
+    pub(crate) end: Instant,
     /// Length of the silence.
-    pub idle: Duration,
+    pub(crate) idle: Duration,
 }
 
 #[derive(Default)]
@@ -258,7 +258,7 @@ impl Window {
     }
 
     /// The last connections that were cut and whose clients have resumed, the newest first.
-    pub fn cuts(&self) -> Vec<Cut> {
+    pub(crate) fn cuts(&self) -> Vec<Cut> {
         self.cuts
             .lock()
             .iter()

@@ -62,14 +62,14 @@ impl Probes {
 
     /// Since when a member has answered every request; `None` if it did not answer the last one.
     #[must_use]
-    pub fn active_since(&self, member: u64) -> Option<Instant> {
+    pub(crate) fn active_since(&self, member: u64) -> Option<Instant> {
         self.members.lock().get(&member)?.active_since
     }
 
     /// Whether a member that has never answered may still do so: it was first asked less than a
     /// second ago.
     #[must_use]
-    pub fn is_unknown(&self, member: u64, now: Instant) -> bool {
+    pub(crate) fn is_unknown(&self, member: u64, now: Instant) -> bool {
         let members = self.members.lock();
         let Some(peer) = members.get(&member) else { return true };
         let asked = peer.first_asked.map_or(Duration::ZERO, |asked| now.duration_since(asked));

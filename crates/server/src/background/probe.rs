@@ -24,7 +24,7 @@ use crate::events::{tell, tell_trouble};
 /// Time between two requests to a member that does not answer. Member changes require a member to
 /// have answered for some time, so the first answer must not come late. Source: how often etcd
 /// dials a peer.
-pub const RETRY: Duration = Duration::from_millis(100);
+pub(crate) const RETRY: Duration = Duration::from_millis(100);
 
 /// A member that answers is asked once a second.
 const ROUND: Duration = Duration::from_secs(1);

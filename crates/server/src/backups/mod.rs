@@ -13,4 +13,4 @@ mod task;
 
 pub(crate) use leader::is_on_duty;
 pub(crate) use schedule::Backups;
-pub use schedule::Schedule;
+pub(crate) use schedule::Schedule;

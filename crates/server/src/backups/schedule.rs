@@ -46,7 +46,7 @@ const JOURNAL_BYTES: usize = 16 << 20;
 
 /// Where backups go, and how often.
 #[derive(Clone, Debug)]
-pub struct Schedule {
+pub(crate) struct Schedule {
     /// A directory or the URL of a bucket.
     to: String,
     bucket: BucketSettings,
@@ -62,7 +62,7 @@ pub struct Schedule {
 impl Schedule {
     /// Reads the flags. `None`: no backups are wanted.
     #[must_use]
-    pub fn from_flags(config: &Config) -> Option<Self> {
+    pub(crate) fn from_flags(config: &Config) -> Option<Self> {
         let is_wanted = !config.backup_to.is_empty();
         is_wanted.then(|| Self {
             to: config.backup_to.clone(),

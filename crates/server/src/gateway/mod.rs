@@ -76,7 +76,7 @@ impl Gateway {
 
     /// The part of a path that names a method; `None` if the path is not one of the gateway's.
     #[must_use]
-    pub fn below_root(path: &str) -> Option<&str> {
+    pub(crate) fn below_root(path: &str) -> Option<&str> {
         path.strip_prefix(ROOT).or_else(|| path.strip_prefix(OLD_ROOT))
     }
 

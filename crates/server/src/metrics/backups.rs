@@ -6,17 +6,17 @@ use prometheus::{IntCounter, IntGauge, Registry};
 use super::MetricFactory;
 
 /// What this member knows about the backups of its cluster. Only the leader looks at them.
-pub struct BackupMetrics {
+pub(crate) struct BackupMetrics {
     /// `kelson_backup_interval_seconds`.
-    pub interval: IntGauge,
+    pub(crate) interval: IntGauge,
     /// `kelson_backup_verified_timestamp_seconds`: when the newest verified backup was begun.
-    pub verified_time: IntGauge,
+    pub(crate) verified_time: IntGauge,
     /// `kelson_backup_verified_revision`: its revision.
-    pub verified_revision: IntGauge,
+    pub(crate) verified_revision: IntGauge,
     /// `kelson_backup_failures_total`: failed attempts.
-    pub failures: IntCounter,
+    pub(crate) failures: IntCounter,
     /// `kelson_backup_gaps`: stretches between the backups whose changes are missing.
-    pub gaps: IntGauge,
+    pub(crate) gaps: IntGauge,
 }
 
 impl BackupMetrics {

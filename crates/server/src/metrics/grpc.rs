@@ -15,7 +15,7 @@ use prometheus::{
 use super::OutcomeDurations;
 
 /// Names of gRPC codes 0..=16 as Go prints them.
-pub const CODES: [&str; 17] = [
+pub(crate) const CODES: [&str; 17] = [
     "OK",
     "Canceled",
     "Unknown",
@@ -34,9 +34,6 @@ pub const CODES: [&str; 17] = [
     "DataLoss",
     "Unauthenticated",
 ];
-
-/// Code of a call whose client disconnected or canceled before the end.
-pub const CANCELED: usize = 1;
 
 const UNARY: &str = "unary";
 const SERVER_STREAM: &str = "server_stream";

@@ -199,7 +199,7 @@ impl Metrics {
     }
 
     /// The metrics of scheduled backups. They are exported from the first call on.
-    pub fn backups(&self) -> &backups::BackupMetrics {
+    pub(crate) fn backups(&self) -> &backups::BackupMetrics {
         self.backups.get_or_init(|| backups::BackupMetrics::new(&self.registry))
     }
 
@@ -210,7 +210,7 @@ impl Metrics {
 
     /// Counts a stream whose next request cannot be read. As in etcd, it is no failure if the client
     /// has canceled the stream or disconnected.
-    pub fn count_unreadable(&self, api: &str, code: Code) {
+    pub(crate) fn count_unreadable(&self, api: &str, code: Code) {
         if !matches!(code, Code::Cancelled | Code::Unknown) {
             self.network_server_stream_failures.with_label_values(&["receive", api]).inc();
         }
@@ -218,7 +218,7 @@ impl Metrics {
 
     /// Encodes the registry and `sources` in Prometheus text format 0.0.4.
     #[must_use]
-    pub fn render(&self, sources: Vec<MetricFamily>) -> Vec<u8> {
+    pub(crate) fn render(&self, sources: Vec<MetricFamily>) -> Vec<u8> {
         let mut families = self.registry.gather();
         families.extend(sources);
         families.sort_by(|left, right| left.name().cmp(right.name()));
@@ -251,7 +251,7 @@ impl OutcomeDurations {
     }
 
     /// Records an operation that began at `start` and has just ended.
-    pub fn observe(&self, is_success: bool, start: Instant) {
+    pub(crate) fn observe(&self, is_success: bool, start: Instant) {
         self.record(is_success, start.elapsed());
     }
 
@@ -282,7 +282,7 @@ pub struct RunningOperation<'a> {
 
 impl RunningOperation<'_> {
     /// Ends the operation as a success.
-    pub fn succeed(mut self) {
+    pub(crate) fn succeed(mut self) {
         self.is_success = true;
     }
 }

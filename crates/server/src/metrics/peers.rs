@@ -233,7 +233,7 @@ impl TrafficByUrl {
     /// Returns the counters of a URL and creates them on first use. URLs come from the member list
     /// and the flags, so the map stays small.
     #[must_use]
-    pub fn for_url(&self, url: &str) -> Arc<Traffic> {
+    pub(crate) fn for_url(&self, url: &str) -> Arc<Traffic> {
         Arc::clone(self.0.lock().entry(url.to_owned()).or_default())
     }
 

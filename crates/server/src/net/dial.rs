@@ -16,7 +16,7 @@ use crate::metrics::peers::{Traffic, TrafficByUrl};
 
 /// Opens connections with the TLS settings of one side. Clones share the loaded files.
 #[derive(Clone)]
-pub struct Dialer {
+pub(crate) struct Dialer {
     inner: dial::Dialer,
     traffic: TrafficByUrl,
 }
@@ -26,7 +26,7 @@ impl Dialer {
     ///
     /// # Errors
     /// A file cannot be read or used.
-    pub fn new(config: &Config, settings: &TlsSettings) -> Result<Self, TlsError> {
+    pub(crate) fn new(config: &Config, settings: &TlsSettings) -> Result<Self, TlsError> {
         Ok(Self { inner: dial::Dialer::new(config, settings)?, traffic: TrafficByUrl::default() })
     }
 
@@ -34,20 +34,20 @@ impl Dialer {
     ///
     /// # Errors
     /// As [`Dialer::new`].
-    pub fn of_member(config: &Config) -> Result<Self, TlsError> {
+    pub(crate) fn of_member(config: &Config) -> Result<Self, TlsError> {
         let inner = dial::Dialer::of_member(config, &config.peer_tls)?;
         Ok(Self { inner, traffic: TrafficByUrl::default() })
     }
 
     /// Counts the transferred bytes in `traffic`.
     #[must_use]
-    pub fn counting(self, traffic: TrafficByUrl) -> Self {
+    pub(crate) fn counting(self, traffic: TrafficByUrl) -> Self {
         Self { traffic, ..self }
     }
 
     /// Returns the connector that the raft crate needs.
     #[must_use]
-    pub fn connector(&self) -> PeerConnector {
+    pub(crate) fn connector(&self) -> PeerConnector {
         let dialer = self.clone();
         Arc::new(move |url| {
             let dialer = dialer.clone();
@@ -68,7 +68,7 @@ impl Dialer {
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection.
-    pub async fn open(&self, url: &str) -> io::Result<Box<dyn PeerIo>> {
+    pub(crate) async fn open(&self, url: &str) -> io::Result<Box<dyn PeerIo>> {
         Ok(Box::new(self.inner.open(url).await?))
     }
 }

@@ -58,7 +58,7 @@ impl GrpcService {
 
     /// Records the calls in `activity`, and holds clients to its budget.
     #[must_use]
-    pub fn recording_in(mut self, activity: Arc<Activity>) -> Self {
+    pub(crate) fn recording_in(mut self, activity: Arc<Activity>) -> Self {
         Arc::make_mut(&mut self.counters).activity = activity;
         self
     }
@@ -370,7 +370,6 @@ impl Body for CountedResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::grpc::CANCELED;
 
     #[test]
     fn frames_are_counted_however_they_are_cut() {
@@ -424,7 +423,7 @@ mod tests {
         drop(call);
         let method = metrics.grpc.method(path).expect("a known path");
         assert_eq!(method.started.get(), 2);
-        assert_eq!(method.handled[CANCELED].get(), 1);
+        assert_eq!(method.handled[Code::Cancelled as usize].get(), 1);
         assert_eq!(method.handled[0].get(), 1);
         assert!(CountedCall::start(&counters, "/x/Y", Arc::default()).is_none());
     }

@@ -233,7 +233,7 @@ impl Shutdown {
     /// the rest of that time while answers are still on their way.
     /// If the server cut a connection instead, a request could be on its way, and the client could
     /// not know whether it may send it again.
-    pub async fn drained(&self, request_timeout: Duration) {
+    pub(crate) async fn drained(&self, request_timeout: Duration) {
         let start = tokio::time::Instant::now();
         if tokio::time::timeout(request_timeout, self.in_flight.idle()).await.is_err() {
             tracing::warn!("closing connections although requests are in flight");

@@ -66,7 +66,7 @@ pub(crate) fn needs_certificate(config: &Config) -> bool {
 }
 
 /// Makes the reports of one member.
-pub struct Reporter {
+pub(crate) struct Reporter {
     pub(crate) app: App,
     /// What the comparisons of the keys have found.
     pub(crate) comparisons: parking_lot::Mutex<Results>,

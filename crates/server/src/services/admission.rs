@@ -21,14 +21,14 @@ const MISSES_MAX: u32 = 3;
 
 /// Admits calls to this member.
 #[derive(Clone)]
-pub struct Admission {
+pub(crate) struct Admission {
     app: Arc<App>,
 }
 
 impl Admission {
     /// Creates the checks for the member of `app`.
     #[must_use]
-    pub fn new(app: &App) -> Self {
+    pub(crate) fn new(app: &App) -> Self {
         Self { app: Arc::new(app.clone()) }
     }
 
@@ -36,7 +36,7 @@ impl Admission {
     ///
     /// # Errors
     /// `NotSupportedForLearner`, `InvalidClientApiVersion`, `NoLeader`.
-    pub fn admit_unary(
+    pub(crate) fn admit_unary(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
@@ -61,7 +61,7 @@ impl Admission {
     ///
     /// # Errors
     /// As [`Admission::admit_unary`].
-    pub fn admit<T>(&self, request: Request<T>) -> Result<(Caller, T), Error> {
+    pub(crate) fn admit<T>(&self, request: Request<T>) -> Result<(Caller, T), Error> {
         let caller = self.admit_unary(request.metadata(), request.extensions(), false)?;
         Ok((caller, request.into_inner()))
     }
@@ -79,7 +79,7 @@ impl Admission {
     ///
     /// # Cancel safety
     /// Dropping the future has no effect.
-    pub async fn admit_stream(
+    pub(crate) async fn admit_stream(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
@@ -170,7 +170,7 @@ impl CallInfo {
 /// Tells an open stream when it must end: its member has been without a leader for too long, or the
 /// server stops.
 #[derive(Clone)]
-pub struct LeaderWatch {
+pub(crate) struct LeaderWatch {
     admission: Admission,
     required: bool,
     /// Renewals need only a leader that this member hears.
@@ -189,7 +189,7 @@ impl LeaderWatch {
     ///
     /// # Cancel safety
     /// Dropping the future keeps the count of misses, and the next call continues it.
-    pub async fn lost(&mut self) {
+    pub(crate) async fn lost(&mut self) {
         if !self.required {
             return std::future::pending().await;
         }
@@ -204,7 +204,7 @@ impl LeaderWatch {
     ///
     /// # Cancel safety
     /// As [`LeaderWatch::lost`].
-    pub async fn ended(&mut self) -> Error {
+    pub(crate) async fn ended(&mut self) -> Error {
         let mut stopping = self.admission.app.stopping.clone();
         tokio::select! {
             // A closed channel also means that the server stops.

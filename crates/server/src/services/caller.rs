@@ -14,7 +14,7 @@ use crate::auth::authenticator::Credentials;
 
 /// The caller of one request. A service must check it before it answers.
 #[must_use = "check the caller, or ignore it explicitly"]
-pub struct Caller {
+pub(crate) struct Caller {
     pub(super) app: Arc<App>,
     token: Option<String>,
     name: Option<String>,

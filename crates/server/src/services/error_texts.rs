@@ -32,7 +32,7 @@ const TOO_LARGE_LIMIT: &str = " bytes, the limit is: ";
 
 /// Gives an error from a request stream the text that grpc-go would use.
 #[must_use]
-pub fn translate(status: Status) -> Status {
+pub(crate) fn translate(status: Status) -> Status {
     let text = status.message();
     if let Some((size, limit)) = too_large(text) {
         return Status::resource_exhausted(format!(

@@ -50,7 +50,7 @@ impl KeyRange {
     }
 
     /// Its key and range end, as in a request.
-    pub fn fields(&self) -> (Bytes, Bytes) {
+    pub(crate) fn fields(&self) -> (Bytes, Bytes) {
         let end = match &self.end {
             RangeEnd::Point => Bytes::new(),
             RangeEnd::Before(end) => end.clone(),

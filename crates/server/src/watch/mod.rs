@@ -29,10 +29,13 @@ mod watchers;
 pub use event::{BatchedRevision, SharedRevision};
 pub use hub::Hub;
 pub use interval_index::{IntervalIndex, KeyRange};
-pub use response::{WatchCodec, WatchReply};
-pub use source::{MemberSource, PreviousValues, WatchSource};
+pub(crate) use response::WatchCodec;
+pub use response::WatchReply;
+pub(crate) use source::MemberSource;
+pub use source::{PreviousValues, WatchSource};
 pub use stats::WatchStats;
-pub use stream::{EndSignal, RangeAuthorizer, StreamOptions, WatchStream};
+pub(crate) use stream::RangeAuthorizer;
+pub use stream::{EndSignal, StreamOptions, WatchStream};
 pub use subscription::HubHandle;
 
 use std::collections::HashMap;

@@ -37,7 +37,7 @@ impl From<WatchReply> for ReplyPart {
 
 impl WatchReply {
     /// A response without events.
-    pub fn bare(head: WatchResponse) -> Self {
+    pub(crate) fn bare(head: WatchResponse) -> Self {
         WatchReply { head, events: Vec::new() }
     }
 
@@ -62,7 +62,7 @@ impl WatchReply {
 
     /// Splits a response of `max_bytes` or more into smaller ones with at least one event each, and
     /// marks all but the last as fragments. Smaller responses and single events stay whole.
-    pub fn into_fragments(self, max_bytes: usize) -> Vec<WatchReply> {
+    pub(crate) fn into_fragments(self, max_bytes: usize) -> Vec<WatchReply> {
         if self.encoded_len() < max_bytes {
             return vec![self];
         }
@@ -108,7 +108,7 @@ fn fitting(events: &[u8], room: usize, needs_one: bool) -> usize {
 
 /// Decodes `WatchRequest` and encodes [`WatchReply`].
 #[derive(Clone, Copy, Debug, Default)]
-pub struct WatchCodec;
+pub(crate) struct WatchCodec;
 
 impl Codec for WatchCodec {
     type Encode = WatchReply;

@@ -191,11 +191,11 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
 
 /// The running member.
 #[derive(Clone)]
-pub struct MemberSource {
+pub(crate) struct MemberSource {
     /// For the ids in response headers.
-    pub node: Node,
+    pub(crate) node: Node,
     /// The applied state.
-    pub reader: Reader,
+    pub(crate) reader: Reader,
 }
 
 impl WatchSource for MemberSource {

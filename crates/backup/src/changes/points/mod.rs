@@ -297,7 +297,7 @@ impl<'a> RecoveryPoints<'a> {
     ///
     /// # Errors
     /// As there.
-    pub fn at_position(
+    pub(crate) fn at_position(
         &self,
         at: Position,
         is_named: bool,
@@ -391,7 +391,7 @@ impl<'a> RecoveryPoints<'a> {
     ///
     /// # Errors
     /// No such deletion is known, or the state before it.
-    pub fn before_delete(
+    pub(crate) fn before_delete(
         &self,
         key: &[u8],
         is_prefix: bool,

@@ -80,7 +80,7 @@ impl Audit {
 
     /// Number of lines that found no room.
     #[must_use]
-    pub fn lost(&self) -> u64 {
+    pub(crate) fn lost(&self) -> u64 {
         self.refused.iter().chain([&self.file]).map(|file| file.lost.load(Ordering::Relaxed)).sum()
     }
 

@@ -25,7 +25,8 @@ pub(crate) use self::chunks::ChunkEncoder;
 pub(crate) use self::message::{NOT_PROTOBUF, PartialMessage, decode};
 use self::request_body::RequestBody;
 pub(crate) use self::request_body::{BodySender, channel};
-pub use self::requests::{RequestSource, Requests};
+pub use self::requests::RequestSource;
+pub(crate) use self::requests::Requests;
 use crate::activity::call::Call;
 
 /// Compression flag and length, before each message.
@@ -128,7 +129,7 @@ pub(crate) fn message_header(len: usize) -> Result<[u8; MESSAGE_HEADER], Status>
 }
 
 /// Appends a message with its header.
-pub fn put_message(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+pub(crate) fn put_message(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; MESSAGE_HEADER]);
     write(out);

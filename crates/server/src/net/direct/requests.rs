@@ -27,7 +27,7 @@ pub struct RequestSource {
 }
 
 /// The requests of a stream. It ends after the first error.
-pub struct Requests<T> {
+pub(crate) struct Requests<T> {
     body: Option<RequestBody>,
     bytes: BytesMut,
     bytes_max: usize,

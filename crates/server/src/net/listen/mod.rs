@@ -53,7 +53,7 @@ pub struct OverTls;
 /// The common name in the client certificate of a connection. The listener adds it to every request
 /// of a connection whose client presented a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClientCommonName(pub Arc<str>);
+pub(crate) struct ClientCommonName(pub Arc<str>);
 
 /// Limits the number of open client connections. All client listeners share it.
 #[derive(Clone, Debug)]

@@ -75,14 +75,14 @@ impl ConnectionRules {
 
     /// The same rules without a limit on pings, for listeners that serve no gRPC to clients.
     #[must_use]
-    pub fn without_ping_limit(&self) -> Self {
+    pub(crate) fn without_ping_limit(&self) -> Self {
         Self { ping_min_time: None, ..self.clone() }
     }
 
     /// The same rules for connections of other members. The limit on streams is meant for clients;
     /// between members it would delay heartbeats and votes.
     #[must_use]
-    pub fn of_peers(&self) -> Self {
+    pub(crate) fn of_peers(&self) -> Self {
         let max_concurrent_streams = u32::MAX;
         let rules = self.without_ping_limit();
         Self { endpoint: "peer", max_concurrent_streams, ..rules }
@@ -90,7 +90,7 @@ impl ConnectionRules {
 
     /// The same rules, but a certificate must be valid for the address of the connection.
     #[must_use]
-    pub fn checking_addresses(&self) -> Self {
+    pub(crate) fn checking_addresses(&self) -> Self {
         Self { checks_addresses: true, ..self.clone() }
     }
 

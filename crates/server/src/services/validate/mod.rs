@@ -93,20 +93,20 @@ pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
 /// Whether the transaction contains only ranges, so it can be answered without a log entry. A
 /// nested transaction counts as a write even if it only reads.
 #[must_use]
-pub fn is_read_only(request: &TxnRequest) -> bool {
+pub(crate) fn is_read_only(request: &TxnRequest) -> bool {
     branches(request).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
 /// Whether a read-only transaction may be answered from local state: all its ranges are
 /// serializable.
 #[must_use]
-pub fn is_serializable(request: &TxnRequest) -> bool {
+pub(crate) fn is_serializable(request: &TxnRequest) -> bool {
     branches(request)
         .all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
 }
 
 /// The operations of both branches of this level.
-pub fn branches(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
+pub(crate) fn branches(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     request.success.iter().chain(&request.failure)
 }
 

@@ -50,7 +50,7 @@ pub struct StreamOptions {
 pub type EndSignal = BoxFuture<'static, Status>;
 
 /// Checks whether the client may read a key or a range, given as in its request.
-pub type RangeAuthorizer =
+pub(crate) type RangeAuthorizer =
     Box<dyn Fn(Bytes, Bytes) -> BoxFuture<'static, Result<(), Error>> + Send + Sync>;
 
 /// A watch stream. `R` is the stream of the client's requests.
@@ -132,7 +132,7 @@ where
 
     /// Accepts a create request only if the client may read what it wants to watch.
     #[must_use]
-    pub fn with_authorizer(mut self, authorizer: RangeAuthorizer) -> Self {
+    pub(crate) fn with_authorizer(mut self, authorizer: RangeAuthorizer) -> Self {
         self.authorizer = Some(authorizer);
         self
     }
@@ -144,7 +144,7 @@ where
     }
 
     /// Shows the state of the stream to others.
-    pub fn gauges(&self) -> Arc<WatchGauges> {
+    pub(crate) fn gauges(&self) -> Arc<WatchGauges> {
         Arc::clone(&self.gauges)
     }
 
