@@ -447,7 +447,7 @@ fn check_names_the_damaged_file() {
             "no log",
             Box::new(|dir| {
                 std::fs::remove_dir_all(dir.join("member/wal")).expect("remove the log");
-                dir.join("member/state")
+                dir.join("member/wal")
             }),
         ),
         ("name of the state", Box::new(|dir| flip(dir.join("member/state/CURRENT"), &[3]))),
