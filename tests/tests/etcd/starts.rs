@@ -355,7 +355,9 @@ impl Scene {
             "--yes",
         ]);
         self.story.push(format!("{said:?}"));
-        if said.code != Some(0) {
+        if said.err.contains("Too many levels of symbolic links") {
+            return Err(said.err);
+        } else if said.code != Some(0) {
             assert!(said.err.contains("restore a backup"), "{:#?}", self.story);
         } else {
             let served = self.start(FLAGS[0]).unwrap_or_else(|_| panic!("{:#?}", self.story));
