@@ -297,6 +297,18 @@ async fn the_sample_repositories_restore_to_a_recovery_point() {
     }
 }
 
+#[test]
+fn the_sample_with_a_noted_restore_gives_later_revisions() {
+    let top = temp_dir();
+    let repo = top.path().join("repository");
+    let keys = top.path().join("keys");
+    copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("samples/backups-with-notes"), &repo);
+    fs::write(&keys, KEYS[0]).expect("writes");
+    let to = format!("--data-dir={}", top.path().join("data").display());
+    backup("restore", &repo, &[&format!("--backup-key-file={}", keys.display()), &to]).ok();
+    assert_eq!(kelson(["hashkv", &to]).ok(), "272655784, 2000000003, 2000000003\n");
+}
+
 /// Both lives of the member delete the same key in the last revision that is saved.
 #[tokio::test]
 async fn a_rollback_that_passes_the_saved_end_is_not_joined_to_it() {
