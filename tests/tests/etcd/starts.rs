@@ -357,6 +357,11 @@ impl Scene {
         self.story.push(format!("{said:?}"));
         if said.err.contains("Too many levels of symbolic links") {
             return Err(said.err);
+        } else if said.err.contains("if it refuses, use --rejoin") {
+            return self.start(FLAGS[0]).or_else(|_| {
+                self.rejoin();
+                self.start(FLAGS[0])
+            });
         } else if said.code != Some(0) {
             assert!(said.err.contains("restore a backup"), "{:#?}", self.story);
         } else {

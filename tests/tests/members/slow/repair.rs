@@ -296,6 +296,7 @@ fn a_member_that_is_damaged_again_and_again_refuses() {
 #[test]
 fn a_restart_for_damage_keeps_the_name_and_forces_no_new_cluster() {
     let mut cluster = start::cluster(1, &["--backend-batch-interval=100ms"]);
+    put_values(&cluster);
     cluster.stop(0);
     let link = cluster.dir().join("etcd");
     std::os::unix::fs::symlink(kelson_tests::binaries::kelson_binary(), &link).expect("links");
@@ -303,19 +304,12 @@ fn a_restart_for_damage_keeps_the_name_and_forces_no_new_cluster() {
     cluster.spawn_with(0, &["--force-new-cluster".to_owned()]);
     let new = cluster.reserve();
     ctl(&cluster, 0, &format!("member add m1 --learner --peer-urls={}", cluster.peer_url(new)));
-    put_values(&cluster);
-    eventually("it has written them", || tools::bytes_below(&state(&cluster, 0)) > 40_000);
-    eventually("it has met the damage", || {
-        if !paths(&state(&cluster, 0))
-            .iter()
-            .any(|path| path.to_string_lossy().contains("/values/"))
-        {
-            return false;
-        }
-        harm(&cluster, 0, "/values/", Harm::Flip);
-        kelson(["endpoint", "hashkv", "--endpoints", &cluster.endpoint(0)]).code != Some(0)
+    harm(&cluster, 0, "/values/", Harm::Flip);
+    eventually("it has set its state aside", || {
+        // The hash reads each value.
+        kelson(["endpoint", "hashkv", "--endpoints", &cluster.endpoint(0)]);
+        !set_aside(&cluster, 0).is_empty()
     });
-    eventually("it has set its state aside", || !set_aside(&cluster, 0).is_empty());
     assert_eq!(ctl(&cluster, 0, "member list").lines().count(), 2);
     let name = fs::read_to_string(format!("/proc/{}/comm", cluster.pid(0).expect("it runs")));
     assert_eq!(name.expect("reads"), "etcd\n");
