@@ -27,6 +27,7 @@ jobs:
           # The test of upgrades builds the last release.
           fetch-depth: 0
           persist-credentials: false
+      - uses: ./.github/actions/toolchains
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo apt-get update && sudo apt-get install -y strace xfsprogs age maven
       - run: rustup toolchain install nightly --profile minimal

@@ -29,6 +29,7 @@ jobs:
           # The binary names the last commit that changes the product.
           fetch-depth: 0
           persist-credentials: false
+      - uses: ./.github/actions/toolchains
       - run: cargo xtask publish --to "$PLACE" --tag "$GITHUB_REF_NAME" tag
       - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu qemu-user
       - run: cargo xtask release commit packages
@@ -56,6 +57,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: ./.github/actions/toolchains
       - uses: mamba-org/setup-micromamba@v2
       - uses: actions/download-artifact@v4
         with:

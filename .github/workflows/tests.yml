@@ -25,6 +25,7 @@ jobs:
           # `go vet` takes the files that are newer than a commit.
           fetch-depth: 0
           persist-credentials: false
+      - uses: ./.github/actions/toolchains
       - uses: mamba-org/setup-micromamba@v2
       - uses: actions/cache@v4
         with:
@@ -55,5 +56,6 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: ./.github/actions/toolchains
       - name: Advisories, licenses, sources and duplicates; the oldest Rust; documentation without warnings
         run: cargo xtask release libraries

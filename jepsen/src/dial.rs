@@ -14,6 +14,7 @@ use kelson_testkit::certs::Authority;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
@@ -156,7 +157,11 @@ pub(crate) fn use_tls(dir: &Path) -> io::Result<Vec<String>> {
     roots
         .add(CertificateDer::from_pem_slice(root.pem.as_bytes()).map_err(io::Error::other)?)
         .map_err(io::Error::other)?;
-    let mut client = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let mut client = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("the provider has them")
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     client.alpn_protocols = vec![b"h2".to_vec()];
 
     let write = |name: &str, text: String| {

@@ -1,6 +1,6 @@
 module kelson.example/tests/kube
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/prometheus/procfs v0.21.1

@@ -1,6 +1,6 @@
 module kelson.example/tests/peers
 
-go 1.26.0
+go 1.27.0
 
 require (
 	go.etcd.io/etcd/etcdctl/v3 v3.7.5

@@ -19,7 +19,7 @@ pub(crate) async fn connect(endpoint: &str) -> io::Result<TcpStream> {
     }
     let target = Uri::try_from(format!("https://{endpoint}")).map_err(io::Error::other)?;
     // The value is not shown, because it may have a password.
-    let proxy = Matcher::builder().https(proxy).build().intercept(&target);
+    let proxy = Matcher::builder().https(proxy).build_lossy().intercept(&target);
     let proxy = proxy.ok_or_else(|| io::Error::other("HTTPS_PROXY is not http://HOST:PORT"))?;
     let mut plain = HttpConnector::new();
     plain.enforce_http(false);

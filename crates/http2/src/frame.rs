@@ -110,9 +110,9 @@ impl FrameHeader {
 
 /// The settings in the payload of a SETTINGS frame.
 pub fn settings(payload: &[u8]) -> impl Iterator<Item = (u16, u32)> + '_ {
-    payload.chunks_exact(6).map(|entry| {
-        let name = u16::from_be_bytes([entry[0], entry[1]]);
-        (name, u32::from_be_bytes([entry[2], entry[3], entry[4], entry[5]]))
+    let (entries, _) = payload.as_chunks::<6>();
+    entries.iter().map(|&[high, low, value @ ..]| {
+        (u16::from_be_bytes([high, low]), u32::from_be_bytes(value))
     })
 }
 

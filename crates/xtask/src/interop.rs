@@ -167,9 +167,9 @@ type Install = fn() -> Result<Command, String>;
 const CLIENTS: [(&str, Install); 8] = [
     ("h2spec", || install_go("h2spec")),
     ("go", || install_go("go")),
-    ("python etcd3", install_python),
-    ("python aetcd", || install_modern_python("check_aetcd.py")),
-    ("python etcd3gw", || install_modern_python("check_gateway.py")),
+    ("python etcd3", install_etcd3),
+    ("python aetcd", || install_python("check_aetcd.py")),
+    ("python etcd3gw", || install_python("check_gateway.py")),
     ("node", install_node),
     ("java", install_java),
     ("rust", install_rust),
@@ -201,33 +201,24 @@ fn install_go(client: &str) -> Result<Command, String> {
     Ok(Command::new(output))
 }
 
-fn install_python() -> Result<Command, String> {
-    let python = python_environment()?;
-    let mut command = Command::new(python);
+fn install_etcd3() -> Result<Command, String> {
+    let mut command = install_python("check.py")?;
     // The generated code of this package is too old for the compiled parser.
-    command.arg(source("python").join("check.py"));
     command.env("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python");
-    command.env("PYTHONDONTWRITEBYTECODE", "1");
     Ok(command)
 }
 
-/// Installs a Python client whose dependencies conflict with those of etcd3.
-fn install_modern_python(check: &str) -> Result<Command, String> {
-    let python = virtual_environment("python-modern", "requirements-modern.txt")?;
-    let mut command = Command::new(python);
+fn install_python(check: &str) -> Result<Command, String> {
+    let mut command = Command::new(python_environment()?);
     command.arg(source("python").join(check)).env("PYTHONDONTWRITEBYTECODE", "1");
     Ok(command)
 }
 
-fn python_environment() -> Result<PathBuf, String> {
-    virtual_environment("python", "requirements.txt")
-}
-
 /// Creates a virtual environment with the pinned packages. It is recreated when the pins change.
-fn virtual_environment(name: &str, requirements: &str) -> Result<PathBuf, String> {
-    let dir = clients_target()?.join(name);
+fn python_environment() -> Result<PathBuf, String> {
+    let dir = clients_target()?.join("python");
     let python = dir.join("bin/python");
-    let pins = source("python").join(requirements);
+    let pins = source("python").join("requirements.txt");
     if up_to_date(&dir, &[&pins])? {
         return Ok(python);
     }

@@ -47,6 +47,9 @@ mod servers;
 mod tiers;
 mod versions;
 
+// It gives this crate the features of the tests, so that both share one build.
+use workspace_hack as _;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 

@@ -9,7 +9,7 @@
 //! The library cannot affect binaries that are linked statically, such as most of Go, or that
 //! make system calls directly.
 
-use std::ffi::{CStr, c_char};
+use std::ffi::{CStr, VaList, c_char};
 use std::sync::atomic::{AtomicI32, AtomicI64, AtomicPtr, AtomicU8, AtomicU64, Ordering};
 
 /// Interval at which a blocked call checks whether it may continue. Unit: microseconds.
@@ -286,20 +286,22 @@ fn open_error(path: &CStr) -> u64 {
     let left = |turn: u64| turn.checked_sub(1);
     let is_injected = length > 0
         && path.to_bytes().windows(length).any(|bytes| *bytes == part[..length])
-        && page.open_turn.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left) == Ok(1);
+        && page.open_turn.try_update(Ordering::Relaxed, Ordering::Relaxed, left) == Ok(1);
     if is_injected { page.open_errno.load(Ordering::Relaxed) } else { 0 }
 }
 
 /// Opens a file, or fails if the fault says so.
 ///
 /// # Safety
-/// `path` must be a C string.
+/// `path` must be a C string, and `rest` must have a mode if the flags create a file.
 unsafe fn open_injected(
-    dir: libc::c_int,
     path: *const c_char,
     flags: libc::c_int,
-    mode: libc::mode_t,
+    mut rest: VaList<'_>,
 ) -> libc::c_int {
+    let creates = flags & libc::O_CREAT != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE;
+    // SAFETY: the caller passes a mode with these flags.
+    let mode = if creates { unsafe { rest.next_arg::<libc::mode_t>() } } else { 0 };
     // SAFETY: the caller passes a C string.
     let number = if path.is_null() { 0 } else { open_error(unsafe { CStr::from_ptr(path) }) };
     let page = page();
@@ -309,15 +311,12 @@ unsafe fn open_injected(
         return fail(number);
     }
     // SAFETY: the arguments are the caller's own.
-    let fd = unsafe { open_at(dir, path, flags, mode) };
+    let fd = unsafe { open_at(libc::AT_FDCWD, path, flags, mode) };
     if number != 0 {
         UNREADABLE.store(fd, Ordering::Relaxed);
     }
     fd
 }
-
-// In C, the mode of these functions is an optional argument. On the supported platforms it is
-// passed like any other, and the kernel ignores it unless the call creates a file.
 
 /// Replaces `open` of the C library.
 ///
@@ -325,13 +324,9 @@ unsafe fn open_injected(
 /// As for the C library's function: `path` must be a C string.
 // SAFETY: as above.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn open(
-    path: *const c_char,
-    flags: libc::c_int,
-    mode: libc::mode_t,
-) -> libc::c_int {
+pub unsafe extern "C" fn open(path: *const c_char, flags: libc::c_int, rest: ...) -> libc::c_int {
     // SAFETY: the arguments are the caller's own.
-    unsafe { open_injected(libc::AT_FDCWD, path, flags, mode) }
+    unsafe { open_injected(path, flags, rest) }
 }
 
 /// Replaces `open64` of the C library.
@@ -340,13 +335,9 @@ pub unsafe extern "C" fn open(
 /// See [`open`].
 // SAFETY: as above.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn open64(
-    path: *const c_char,
-    flags: libc::c_int,
-    mode: libc::mode_t,
-) -> libc::c_int {
+pub unsafe extern "C" fn open64(path: *const c_char, flags: libc::c_int, rest: ...) -> libc::c_int {
     // SAFETY: the arguments are the caller's own.
-    unsafe { open_injected(libc::AT_FDCWD, path, flags, mode) }
+    unsafe { open_injected(path, flags, rest) }
 }
 
 /// Replaces `opendir` of the C library. `open_reads` has no effect on it: the call itself always

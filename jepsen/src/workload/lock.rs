@@ -76,7 +76,7 @@ impl Script for Lock {
                 self.lease = None;
             }
             Call::Txn(txn) if txn.puts().iter().any(|(key, ..)| *key == LOCK) => {
-                self.fence = Some(op.revision).filter(|_| op.wrote());
+                self.fence = op.wrote().then_some(op.revision);
                 if op.outcome != Outcome::Ok {
                     self.lease = None;
                 }

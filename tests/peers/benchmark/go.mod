@@ -1,6 +1,6 @@
 module kelson.example/tests/peers/benchmark
 
-go 1.26
+go 1.27.0
 
 require go.etcd.io/etcd/v3 v3.6.8
 

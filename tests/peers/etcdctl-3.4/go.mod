@@ -1,6 +1,6 @@
 module kelson.example/tests/peers/etcdctl-3.4
 
-go 1.26.0
+go 1.27.0
 
 require go.etcd.io/etcd v0.5.0-alpha.5.0.20210226220824-aa7126864d82
 

@@ -1,6 +1,6 @@
 module kelson.example/tests/peers/v3.5.16
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/coreos/go-semver v0.3.0 // indirect

@@ -1,6 +1,6 @@
 module kelson.example/tests/peers/versitygw
 
-go 1.26.0
+go 1.27.0
 
 require github.com/versity/versitygw v1.8.0
 

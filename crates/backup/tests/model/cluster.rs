@@ -1,5 +1,7 @@
 //! One cluster of the model: its store, its leader, and all states that it has had.
 
+#![expect(clippy::single_range_in_vec_init, reason = "the times are a list of ranges")]
+
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::RangeInclusive;

@@ -275,7 +275,7 @@ impl Flags<'_> {
     /// The number of calls. With `--duration`, only a number that was given counts.
     pub(super) fn total(&self, flag: &str) -> Result<Option<u64>, String> {
         let is_given = self.is_given(flag) || self.time("duration").is_none();
-        self.number(flag, 1).map(|total| Some(total).filter(|_| is_given))
+        self.number(flag, 1).map(|total| is_given.then_some(total))
     }
 
     pub(super) fn is_given(&self, flag: &str) -> bool {

@@ -105,7 +105,7 @@ fn measure(command: &str, flags: Flags<'_>) -> Result<String, Failure> {
         if !played.has_failed {
             return Ok(text);
         }
-        print(&text);
+        let _fails_anyway = print(&text);
         return Err(Failure::error("calls have failed, or answers were wrong"));
     }
     let outcome = runtime.block_on(async {
@@ -119,7 +119,7 @@ fn measure(command: &str, flags: Flags<'_>) -> Result<String, Failure> {
     if has_success(&outcome) {
         return Ok(text);
     }
-    print(&text);
+    let _fails_anyway = print(&text);
     Err(Failure::error("no request succeeded"))
 }
 

@@ -76,7 +76,7 @@ fn of_source(
     matches: &ArgMatches,
     printer: &mut Printer,
 ) -> Result<(), Box<dyn Error>> {
-    let plain = Some(name(matches)).filter(|_| namespace(matches).is_none());
+    let plain = namespace(matches).is_none().then(|| name(matches));
     let mut versions: BTreeMap<i64, (KeyValue, Option<UtcTime>)> = BTreeMap::new();
     let mut bytes = 0;
     let mut is_cut = false;

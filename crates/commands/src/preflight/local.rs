@@ -67,7 +67,7 @@ pub(super) fn files(config: &Config, answers: &mut Answers) -> Result<PathBuf, S
 /// Looks for keys of the v2 API in the files, which have them also if etcd does not serve them.
 pub(super) fn v2_keys(config: &Config, answers: &mut Answers) {
     let dir = Path::new(&config.data_dir);
-    let flag = Some(Path::new(&config.wal_dir)).filter(|_| !config.wal_dir.is_empty());
+    let flag = (!config.wal_dir.is_empty()).then(|| Path::new(&config.wal_dir));
     let read = || {
         let outside = flag.and_then(|flag| OutsideLog::at(dir, flag));
         let log_dir = Takeover::at(dir).and_then(|takeover| takeover.log_dir(outside.as_ref()));
@@ -98,7 +98,7 @@ fn check_log(config: &Config) -> Result<(), (String, &'static str)> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => false,
         Err(error) => return Err((format!("cannot read {}: {error}", own.display()), AS_ETCD)),
     };
-    let flag = Some(Path::new(&config.wal_dir)).filter(|_| !config.wal_dir.is_empty());
+    let flag = (!config.wal_dir.is_empty()).then(|| Path::new(&config.wal_dir));
     let outside = flag.and_then(|flag| OutsideLog::at(dir, flag));
     let outside = outside.filter(|log| !own.canonicalize().is_ok_and(|own| own == log.dir()));
     let has_outside = outside.map_or(Ok(false), |log| log.is_in_use());

@@ -42,7 +42,7 @@ pub(super) fn all_keys(prefix: &str) -> RangeRequest {
 
 /// Follows the keys until it is dropped.
 pub(super) async fn follow(prefix: &str, view: Arc<Mutex<View>>, members: Arc<Mutex<Vec<Client>>>) {
-    for member in 0_usize.. {
+    for member in 0..=usize::MAX {
         let client = {
             let members = members.lock();
             members[member % members.len()].clone()

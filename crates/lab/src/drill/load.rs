@@ -246,7 +246,7 @@ impl Ledger {
 
 async fn write(writer: usize, ledger: Arc<Mutex<Ledger>>, members: Arc<Mutex<Vec<Client>>>) {
     let mut member = writer;
-    for number in 0_u32.. {
+    for number in 0..=u32::MAX {
         let key = format!("{PREFIX}{writer}/{number:06}");
         let client = {
             let members = members.lock();

@@ -185,8 +185,8 @@ impl Run {
                 members[id].term += u8::from(id == 2);
             }
             Step::Restore(left) => {
-                let incarnation = Some(Incarnation(fresh.into()))
-                    .filter(|_| self.hole != Some(Hole::RestoreNotMarked));
+                let incarnation =
+                    (self.hole != Some(Hole::RestoreNotMarked)).then(|| Incarnation(fresh.into()));
                 let one = (left + 1) % 3;
                 let other = (left + 2) % 3;
                 let truth = Truth { incarnation: fresh, ..Truth::default() };

@@ -76,6 +76,7 @@ impl Heartbeats {
         }
     }
 
+    #[expect(clippy::result_large_err, reason = "it is the result of openraft")]
     pub(crate) async fn answer(
         &self,
         heartbeat: AppendEntriesRequest<TypeConfig>,

@@ -54,7 +54,7 @@ impl Share {
         let usual = (USUAL_READS * store_bytes).max(USUAL_BYTES_MIN);
         let forget =
             |excess: u64| Some(excess.min(2 * usual).saturating_sub(usual / TICKS_PER_MINUTE));
-        let before = self.excess.fetch_update(Relaxed, Relaxed, forget).unwrap_or_default();
+        let before = self.excess.try_update(Relaxed, Relaxed, forget).unwrap_or_default();
         self.is_greedy.store(before > usual, Relaxed);
         before > 0
     }

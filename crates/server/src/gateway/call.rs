@@ -136,7 +136,7 @@ fn check_binary(name: &HeaderName, value: &HeaderValue) -> Result<(), Status> {
     let Err(error) = decoded else { return Ok(()) };
     let offset = match error {
         base64::DecodeError::InvalidByte(offset, _) => offset,
-        base64::DecodeError::InvalidLastSymbol(offset, _) => offset,
+        base64::DecodeError::InvalidLastSymbol { offset, .. } => offset,
         _ => bytes.len(),
     };
     let name = canonical_header_name(name.as_str());

@@ -39,7 +39,7 @@ impl History {
         let mut ticker = app.node.ticker(TICK);
         let mut stuck_ms = 0.0;
         let mut stops = groups.processor_stops();
-        for tick in 0.. {
+        for tick in 0..=u64::MAX {
             if tick % USAGE_EVERY == 0 {
                 let usage = (Arc::new(app.reader.usage()), Instant::now());
                 let mut usages = self.usages.lock();

@@ -54,7 +54,7 @@ pub(super) async fn note_members(node: &Node) -> std::convert::Infallible {
         let peer_urls = reader.members().into_iter().map(|row| (row.id, row.peer_ur_ls)).collect();
         let members = Addresses { since, peer_urls };
         let Some(dir) = node.data_dir().filter(|_| !node.waits_for_majority()) else {
-            return std::future::pending().await;
+            std::future::pending().await
         };
         if noted.as_ref() != Some(&members) && !members.peer_urls.is_empty() {
             let write = move || {

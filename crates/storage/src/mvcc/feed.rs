@@ -224,6 +224,10 @@ impl Feed {
         }
         // Collected into a list of exact size, since the ring holds thousands of them. A copy of a long one
         // would double its memory.
+        #[expect(
+            clippy::drain_collect,
+            reason = "a short list keeps its memory for the next revision"
+        )]
         let events: Vec<_> = match ring.staged.len() {
             ..=STAGED_KEPT => ring.staged.drain(..).collect(),
             _ => std::mem::take(&mut ring.staged),

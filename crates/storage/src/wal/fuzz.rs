@@ -55,7 +55,7 @@ fn open(header: &SegmentHeader, bytes: Vec<u8>) {
 /// Turns every five bytes into one record: type, term, index, payload length, batch.
 fn script_records(header: &SegmentHeader, data: &[u8]) -> Vec<u8> {
     let mut bytes = header.encode().to_vec();
-    for chunk in data.chunks_exact(5).take(200) {
+    for chunk in data.as_chunks::<5>().0.iter().take(200) {
         let Some(record_type) = RecordType::from_byte(chunk[0] % 7) else { break };
         let id = LogId { term: u64::from(chunk[1] % 4), index: u64::from(chunk[2] % 8) };
         let payload = vec![chunk[3]; usize::from(chunk[3] % 32)];

@@ -91,7 +91,7 @@ fn applies_the_same(release: &'static str) {
                 },
             };
             let user = if is_root { ("root", "r00t") } else { ("ann", "ann's") };
-            runtime.spawn(client.run(Some(user).filter(|_| has_users)))
+            runtime.spawn(client.run(has_users.then_some(user)))
         });
         let counts = runtime.block_on(futures::future::try_join_all(clients.collect::<Vec<_>>()));
         succeeded += counts.expect("no client panics").into_iter().sum::<usize>();
@@ -335,7 +335,7 @@ impl Client {
         };
         // Clients may name a result or a target that does not exist, or an operand of another target.
         let target = if self.rarely() { self.random.i32(0..6) } else { target };
-        let target_union = Some(with).filter(|_| !self.rarely());
+        let target_union = (!self.rarely()).then_some(with);
         pb::Compare { result: self.random.i32(0..5), target, key, range_end, target_union }
     }
 

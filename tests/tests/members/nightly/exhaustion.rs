@@ -387,8 +387,8 @@ fn try_plan(plan: Plan) -> bool {
     let mut cluster =
         Cluster::start_at(&kelson_binary(), volumes.iter().map(setup).collect(), &flags);
     let gauge = Gauge::start();
-    for member in 0..plan.members {
-        gauge.pids[member].store(cluster.pid(member).expect("it runs"), Relaxed);
+    for (member, pid) in gauge.pids.iter().enumerate().take(plan.members) {
+        pid.store(cluster.pid(member).expect("it runs"), Relaxed);
     }
     let outcome = run(exhaust(plan, &mut cluster, &gauge));
     println!("{plan:?}: {outcome:?}");

@@ -85,7 +85,7 @@ async fn call(channel: Channel, random: &mut fastrand::Rng) -> Result<(), Status
 async fn client(endpoint: String, left: Arc<AtomicU64>, seed: u64) -> u64 {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut succeeded = 0;
-    let take = || left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+    let take = || left.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
     loop {
         let channel = channel(&endpoint);
         let mut running = tokio::task::JoinSet::new();

@@ -71,7 +71,7 @@ impl Writer {
                 key(self.number, if writes == KEYS { write } else { self.random.u32(..KEYS) });
             let new = value(&mut self.random, VALUE_BYTES);
             let before = self.values.get(&key).cloned();
-            let new = Some(new).filter(|_| before.is_none() || self.random.u8(..10) > 0);
+            let new = (before.is_none() || self.random.u8(..10) > 0).then_some(new);
             self.unsure = Some((key.clone(), new.clone()));
             let written = match &new {
                 Some(new) if self.random.bool() => put(&mut kv, &key, new, before.as_ref()).await,

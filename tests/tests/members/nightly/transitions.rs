@@ -141,7 +141,7 @@ async fn ends_without_an_answer(cluster: &mut Cluster, member: usize, others: &[
     let count = answers.clone();
     let endpoint = cluster.endpoint(member);
     let asking = tokio::spawn(async move {
-        for number in 0.. {
+        for number in 0..=u32::MAX {
             // Use a new channel each time: one that failed to connect waits longer and longer to
             // retry.
             let channel = Channel::from_shared(endpoint.clone()).expect("a URL").connect_lazy();

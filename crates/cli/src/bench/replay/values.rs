@@ -51,7 +51,7 @@ impl Values {
             let number = if at < shape.common { at } else { repeated(at) };
             fill_text(fragment, mix([seed, 0, number as u64]));
         }
-        Values { shape, seed, template: Some(template).filter(|_| !is_random) }
+        Values { shape, seed, template: (!is_random).then_some(template) }
     }
 
     pub(super) fn len(&self) -> usize {

@@ -101,7 +101,7 @@ async fn write(channel: Channel, writer: usize) {
     let mut kv = KvClient::new(channel);
     let key = format!("load/{writer}").into();
     let put = PutRequest { key, value: vec![7; 256].into(), ..Default::default() };
-    for round in 1_u64.. {
+    for round in 1..=u64::MAX {
         let header = kv.put(put.clone()).await.ok().and_then(|it| it.into_inner().header);
         if let Some(header) = header.filter(|_| writer == 0 && round.is_multiple_of(1000)) {
             drop(

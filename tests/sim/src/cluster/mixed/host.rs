@@ -50,7 +50,7 @@ pub(super) async fn live(
     tokio::task::spawn_local(async {
         net::serve_http(net::PORT, move |request| answer(served.clone(), request)).await.is_ok()
     });
-    for now in 1.. {
+    for now in 1..=u64::MAX {
         tokio::time::sleep(Duration::from_millis(1)).await;
         let mut etcd = etcd.lock();
         if now % TICK == 0 {

@@ -135,7 +135,7 @@ type Acknowledged = Arc<Mutex<BTreeMap<i64, String>>>;
 /// Writes through one member until the test ends.
 async fn keep_writing(channel: Channel, member: usize, acknowledged: Acknowledged) {
     let mut client = KvClient::new(channel);
-    for number in 0_u64.. {
+    for number in 0..=u64::MAX {
         let value = format!("{member} {number}");
         let request = request::put(format!("load {member}"), &value);
         if let Ok(Ok(answer)) = tokio::time::timeout(TIMEOUT, client.put(request)).await {

@@ -1,0 +1,21 @@
+name: toolchains
+description: Installs the releases that CONTRIBUTING.md names. Those of a runner are older.
+runs:
+  using: composite
+  steps:
+    - run: rustup toolchain install 1.100 --profile default --no-self-update && rustup default 1.100
+      shell: bash
+    - uses: actions/setup-go@v6
+      with:
+        go-version: "1.27"
+        cache: false
+    - uses: actions/setup-java@v5
+      with:
+        distribution: temurin
+        java-version: "25"
+    - uses: actions/setup-node@v7
+      with:
+        node-version: "26"
+    - uses: actions/setup-python@v6
+      with:
+        python-version: "3.15"
