@@ -14,6 +14,7 @@ mod failover;
 mod join;
 mod kube;
 mod million;
+mod ordinary;
 mod overload;
 mod plots;
 mod pods;
@@ -44,7 +45,8 @@ const KEYS: u64 = 100_000;
 type Measure = fn(&Options) -> Result<(), Box<dyn std::error::Error>>;
 
 /// The measurements that print tables of their own.
-const TABLES: [(&str, Measure); 10] = [
+const TABLES: [(&str, Measure); 11] = [
+    (ordinary::NAME, ordinary::measure),
     (scale::NAME, |options| Ok(scale::measure(options)?)),
     (overload::NAME, overload::measure),
     (clients::NAME, |options| Ok(clients::compare(options)?)),
@@ -59,7 +61,7 @@ const TABLES: [(&str, Measure); 10] = [
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The works. `load` and `size` draw plots in target/compare, and `scale`, `overload`, `clients`,
+    /// The works. `load` and `size` draw plots in target/compare, and `ordinary`, `scale`, `overload`, `clients`,
     /// `kube`, `everyday`, `pods`, `resume`, `failover`, `rollback-window` and `replay` print tables of
     /// their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
@@ -79,13 +81,13 @@ pub(crate) struct Args {
     /// Size of the Kubernetes cluster for `everyday`, `rollback-window` and `replay`
     #[arg(long, default_value_t = 5000)]
     nodes: u64,
-    /// Number of members for `rollback-window` and `replay`; `failover` has at least three
+    /// Number of members for `ordinary`, `rollback-window` and `replay`; `failover` has at least three
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     members: u8,
     /// Gives `kube`, `everyday`, `pods` and the `replay` to only one of the two
     #[arg(long, value_parser = ["etcd", "Kelson"])]
     only: Option<String>,
-    /// After the `replay`, looks for the largest Kubernetes cluster that each holds, and Kelson on three members
+    /// After the `replay`, looks for the largest Kubernetes cluster that each carries
     #[arg(long)]
     largest: bool,
     /// This Kelson, instead of a new build
@@ -94,6 +96,8 @@ pub(crate) struct Args {
     /// A folder with `etcd` and `benchmark`, instead of new builds
     #[arg(long, value_name = "DIR")]
     peers: Option<PathBuf>,
+    #[command(flatten)]
+    ordinary: ordinary::Settings,
     #[command(flatten)]
     replay: replay::Settings,
     #[command(flatten)]
@@ -113,6 +117,7 @@ struct Options {
     finds_largest: bool,
     pair: [Peer; 2],
     benchmark: PathBuf,
+    ordinary: ordinary::Settings,
     replay: replay::Settings,
     failover: failover::Settings,
 }
@@ -230,6 +235,7 @@ impl Options {
             largest,
             bin,
             peers,
+            ordinary,
             replay,
             failover,
         }: Args,
@@ -245,6 +251,7 @@ impl Options {
             members: members.into(),
             only,
             finds_largest: largest,
+            ordinary,
             replay,
             failover,
             pair: [
