@@ -54,9 +54,10 @@ const TARGETS: [(&str, Target); 6] = [
 ];
 
 /// The numbers of nodes that `--largest` tries.
-const SIZES: [u64; 9] = [100, 250, 500, 1000, 2500, 5000, 15_000, 30_000, 100_000];
-/// A size holds if no call fails, and the p99 of writes is within this, on one member and on more. Unit: ms.
-const P99_MAX: [f64; 2] = [50.0, 25.0];
+const SIZES: [u64; 12] =
+    [100, 250, 500, 1000, 2500, 5000, 10_000, 15_000, 20_000, 30_000, 50_000, 100_000];
+/// A size holds if no call fails, and the p99 of writes is within this. Unit: ms.
+const P99_MAX: f64 = 100.0;
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -71,7 +72,7 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
     let mut columns = Vec::new();
     for peer in &peers {
         let (mut rows, mut cluster) = play(options, peer, options.members, options.nodes)?;
-        if options.replay.duration.is_none() {
+        if options.replay.duration.is_none() && !options.finds_largest {
             rows.extend(join::measure(&mut cluster, options.members)?);
         }
         columns.push(rows);
@@ -82,26 +83,18 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
         let names = [WRITE_P99, FAILED, MEMORY, DISK, RESTART];
         println!("\n| binary | members | nodes | {} | holds |", names.join(" | "));
         println!("|---|---|---|{}---|", "---|".repeat(names.len()));
-        let kelson = peers.iter().find(|peer| peer.name == options.pair[1].name);
-        let played =
-            peers.iter().zip(columns).map(|(peer, rows)| (peer, options.members, Some(rows)));
-        let three = kelson.filter(|_| options.members != 3).map(|peer| (peer, 3, None));
-        for (peer, members, first) in played.chain(three) {
-            find_largest(options, peer, members, first, &names);
+        for (peer, first) in peers.iter().zip(columns) {
+            find_largest(options, peer, first, &names);
         }
     }
     Ok(())
 }
 
 /// Goes from `--nodes` to larger sizes while they hold, or to smaller ones until one does. Prints a line for
-/// each. `first` is the result for `--nodes`, if that is known.
-fn find_largest(
-    options: &Options,
-    peer: &Peer,
-    members: usize,
-    mut first: Option<Rows>,
-    names: &[&str],
-) {
+/// each. `first` is the result for `--nodes`.
+fn find_largest(options: &Options, peer: &Peer, first: Rows, names: &[&str]) {
+    let members = options.members;
+    let mut first = Some(first);
     let mut holds = |nodes: u64| {
         let rows = first.take().unwrap_or_else(|| match play(options, peer, members, nodes) {
             Ok((rows, _)) => rows,
@@ -110,7 +103,7 @@ fn find_largest(
                 Vec::new()
             }
         });
-        let limits = [(WRITE_P99, P99_MAX[usize::from(members > 1)]), (FAILED, 0.0), (WRONG, 0.0)];
+        let limits = [(WRITE_P99, P99_MAX), (FAILED, 0.0), (WRONG, 0.0)];
         let holds =
             limits.iter().all(|(name, most)| figure(&rows, name).is_some_and(|it| it <= *most));
         let cell =
