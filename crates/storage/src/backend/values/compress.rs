@@ -4,13 +4,14 @@
 use std::borrow::Cow;
 use std::io;
 
-use zstd::zstd_safe::{self, CCtx, CDict};
+use zstd::zstd_safe::{self, CCtx, CDict, CParameter, DictAttachPref};
 
 use super::file::{ValueFile, damaged};
 use crate::base::compressed::{CHECKSUM_FRAME_LEN, DICTIONARY_MAX, Dictionary, append_checksum};
 
-/// zstd level: the fastest, because each member compresses each value.
-const LEVEL: i32 = 1;
+/// zstd level. Each member compresses each value, and each read decompresses it. This level leaves literals as
+/// they are, which halves the time of a read for a tenth more bytes.
+const LEVEL: i32 = -1;
 /// A value stays as it is unless compression saves this part of it.
 const GAIN_PART: usize = 16;
 /// About so many bytes of values make a dictionary. Learning takes time in proportion to them.
@@ -23,19 +24,23 @@ const TEST_PART: usize = 5;
 /// Compresses the values for one file.
 pub(super) struct Compressor {
     context: CCtx<'static>,
-    /// `None` compresses faster than an empty dictionary.
-    dictionary: Option<CDict<'static>>,
     compressed: Vec<u8>,
 }
 
 impl Compressor {
     pub(super) fn new(dictionary: &[u8]) -> io::Result<Self> {
-        let prepare = || {
-            CDict::try_create(dictionary, LEVEL)
-                .ok_or_else(|| damaged("its dictionary cannot be used"))
-        };
-        let dictionary = (!dictionary.is_empty()).then(prepare).transpose()?;
-        Ok(Self { context: CCtx::create(), dictionary, compressed: Vec::new() })
+        let unusable = || damaged("its dictionary cannot be used");
+        let mut context = CCtx::create();
+        // By default, zstd copies the tables of the dictionary for each value above 8 KiB.
+        let attach = CParameter::ForceAttachDict(DictAttachPref::ForceAttach);
+        for parameter in [CParameter::CompressionLevel(LEVEL), attach] {
+            context.set_parameter(parameter).map_err(|_| unusable())?;
+        }
+        if !dictionary.is_empty() {
+            let prepared = CDict::try_create(dictionary, LEVEL).ok_or_else(unusable)?;
+            context.set_cdict(prepared).map_err(|_| unusable())?;
+        }
+        Ok(Self { context, compressed: Vec::new() })
     }
 
     /// The bytes for the file: fewer than those of the value, or the value itself.
@@ -44,10 +49,7 @@ impl Compressor {
         compressed.clear();
         compressed.shrink_to(SAMPLE_MAX as usize);
         compressed.reserve(zstd_safe::compress_bound(value.len()));
-        let result = match &self.dictionary {
-            Some(dictionary) => self.context.compress_using_cdict(compressed, value, dictionary),
-            None => self.context.compress(compressed, value, LEVEL),
-        };
+        let result = self.context.compress2(compressed, value);
         let len = compressed.len() + CHECKSUM_FRAME_LEN;
         if result.is_err() || len >= value.len() - value.len() / GAIN_PART {
             return Cow::Borrowed(value);
