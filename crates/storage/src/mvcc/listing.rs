@@ -16,11 +16,18 @@ use super::reader::{Reader, client_error};
 use super::span::KeySpan;
 use super::state::{RequestError, State, count};
 use super::txn;
-use super::walk::{FoundRow, KeyWalk, count_keys, resolve_all};
+use super::walk::{FoundRow, KeyWalk, STEP, count_keys, resolve_all};
+use crate::backend::pointer::INLINE_MAX;
 use crate::base::handle::Wait;
 
 /// A chunk ends with the row that makes it this long. Unit: bytes.
 const CHUNK_BYTES: usize = 64 << 10;
+/// Short rows on disk lie in the order of their revisions, so each chunk may decompress all their leaves. A chunk
+/// therefore grows by the memory of these rows, up to this part of the memory for keys, and this many bytes.
+const DISK_CHUNK_PART: i64 = 16;
+const DISK_CHUNK_MAX: i64 = 32 << 20;
+/// Memory of such a row beside its bytes, while it is read. Unit: bytes.
+const READ_ROW_COST: usize = 256;
 
 /// One call measures so many steps of a walk, which takes about half a millisecond.
 const MEASURED_STEPS: usize = 8;
@@ -41,6 +48,8 @@ pub struct Listing {
     remaining: usize,
     encoded_len: usize,
     longest: usize,
+    /// Memory of the short rows that only the disk has.
+    disk_bytes: usize,
 }
 
 /// A response, and the keys that it lacks. They are in a box, because each small read moves this pair
@@ -121,6 +130,7 @@ fn list(
         remaining: 0,
         encoded_len: 0,
         longest: 0,
+        disk_bytes: 0,
     };
     listing.measure_some()?;
     let count = count_keys(state, &span, revision)?;
@@ -169,7 +179,13 @@ impl Listing {
     /// No chunk has more bytes than this.
     #[must_use]
     pub fn chunk_bytes_max(&self) -> usize {
-        self.encoded_len.min(CHUNK_BYTES + self.longest)
+        self.encoded_len.min(CHUNK_BYTES + self.longest) + self.disk_chunk_bytes()
+    }
+
+    /// What the rows from disk add to a chunk.
+    fn disk_chunk_bytes(&self) -> usize {
+        let most = (self.state.memory.keys_max / DISK_CHUNK_PART).min(DISK_CHUNK_MAX);
+        self.disk_bytes.min(most as usize)
     }
 
     /// No more memory than this holds all chunks. Unit: bytes.
@@ -197,9 +213,8 @@ impl Listing {
         }
         let request = &self.request;
         let needs_values = !self.request.keys_only;
-        let is_known = |row: &FoundRow| match row {
-            FoundRow::Newest(entry) => !entry.is_only_on_disk() || !needs_values,
-            FoundRow::Older { .. } => false,
+        let is_known = |row: &FoundRow| {
+            !row.may_need_disk() || !needs_values && matches!(row, FoundRow::Newest(_))
         };
         // The values are read at once, because the page cache may drop them.
         if self.found.iter().all(is_known) {
@@ -218,6 +233,9 @@ impl Listing {
     pub fn take_chunk(&mut self) -> Result<Vec<KeyValue>, Error> {
         let revision = self.revision();
         let read = self.read.take();
+        if read.is_none() {
+            self.find_more()?;
+        }
         let unread = self.found.drain(..).take(if read.is_some() { 0 } else { usize::MAX });
         let mut kvs = read.unwrap_or_default();
         range::resolve(&self.state, &self.request, revision, unread, &mut kvs)
@@ -226,6 +244,21 @@ impl Listing {
         self.remaining -= kvs.len();
         kvs.iter_mut().for_each(|kv| range::clear_unrequested(&self.request, kv));
         Ok(kvs)
+    }
+
+    /// Adds the next rows to a chunk that needs the disk.
+    fn find_more(&mut self) -> Result<(), Error> {
+        let needs_values = !self.request.keys_only;
+        let memory = |row: &FoundRow| row.cost(needs_values) + READ_ROW_COST;
+        let mut room = self.disk_chunk_bytes();
+        // A step may exceed its bytes by one row, and by the cost of all its rows.
+        let step_max = CHUNK_BYTES + self.longest + STEP * READ_ROW_COST;
+        while room >= step_max && self.found.len() < self.remaining && !self.walk.is_done() {
+            let before = self.found.len();
+            self.walk.step_within(&self.state, usize::MAX, CHUNK_BYTES, &mut self.found)?;
+            room = room.saturating_sub(self.found[before..].iter().map(memory).sum());
+        }
+        Ok(())
     }
 
     /// Counts the next keys and their bytes.
@@ -252,11 +285,14 @@ impl Listing {
     }
 
     /// Walks one step, and returns the lengths that its rows have in the response.
-    fn lengths(&self, walk: &mut KeyWalk) -> Result<Vec<usize>, RequestError> {
+    fn lengths(&mut self, walk: &mut KeyWalk) -> Result<Vec<usize>, RequestError> {
         let request = &self.request;
         let mut found = Vec::new();
         if !request.keys_only && !range::has_filters(request) {
             walk.step(&self.state, usize::MAX, &mut found)?;
+            let on_disk =
+                found.iter().filter(|row| row.size() <= INLINE_MAX && row.may_need_disk());
+            self.disk_bytes += on_disk.map(|row| row.size() + READ_ROW_COST).sum::<usize>();
             return Ok(found.iter().map(FoundRow::size).collect());
         }
         walk.step_within(&self.state, usize::MAX, range::READ_BYTES, &mut found)?;

@@ -53,6 +53,14 @@ impl FoundRow {
         }
     }
 
+    /// Whether the index has neither the value nor its address.
+    pub(super) fn may_need_disk(&self) -> bool {
+        match self {
+            Self::Newest(entry) => entry.is_only_on_disk(),
+            Self::Older { .. } => true,
+        }
+    }
+
     /// The row without its value and perhaps its lease, if the index knows that much: enough for the filters.
     /// The versions of a key count up from its creation.
     pub(super) fn without_value(&self) -> Option<KeyValue> {

@@ -61,9 +61,6 @@ const QUEUE_SLICES: usize = 4;
 /// about 30 MiB.
 const QUEUE_SLICES_HELD: usize = 1000;
 
-/// Most rows in one use of the read handle, so that others do not wait long for theirs.
-const READ_ROWS: usize = 16;
-
 /// Settings of the persister.
 #[derive(Clone)]
 pub(crate) struct PersistConfig {
@@ -317,14 +314,8 @@ impl Persister {
             let row = |key| rows.binary_search_by_key(key, |row| row.key).ok().map(|at| &rows[at]);
             keys.iter().map(|key| row(key).map(|row| row.kv.clone())).collect()
         };
-        let missing = keys.iter().zip(&found).filter(|(_, row)| row.is_none());
-        let missing: Vec<_> = missing.map(|(key, _)| *key).collect();
-        let mut stored = Vec::with_capacity(missing.len());
-        for keys in missing.chunks(if values == Values::Read { READ_ROWS } else { 16 * READ_ROWS })
-        {
-            stored.extend(self.shared.reads.get(keys, values)?);
-        }
-        found.iter_mut().filter(|row| row.is_none()).zip(stored).for_each(|(to, row)| *to = row);
+        let missing = keys.iter().copied().zip(&mut found).filter(|(_, row)| row.is_none());
+        self.shared.reads.fill(missing.collect(), values)?;
         Ok(found)
     }
 

@@ -14,6 +14,9 @@ use crate::base::address::Address;
 use crate::base::blocking::blocking;
 use crate::base::types::{Fatal, RevisionKey, Row};
 
+/// Most rows in one use of the handle, so that others do not wait long for theirs.
+const READ_ROWS: usize = 16;
+
 /// Which rows a scan reads, and in which forms.
 #[derive(Clone, Copy)]
 pub(crate) struct Scan {
@@ -42,31 +45,44 @@ impl ReadHandle {
         Self { backend: Mutex::new(Some(backend)), path }
     }
 
-    pub(super) fn get(
+    /// Puts each row that exists into its place. The rows are read in the order of the tree, so that each leaf
+    /// is decompressed once.
+    pub(super) fn fill(
         &self,
-        keys: &[RevisionKey],
+        mut places: Vec<(RevisionKey, &mut Option<Bytes>)>,
         values: Values,
-    ) -> Result<Vec<Option<Bytes>>, Fatal> {
-        self.read(|backend| keys.iter().map(|key| get(backend, *key, values)).collect())
+    ) -> Result<(), Fatal> {
+        if places.is_empty() {
+            return Ok(());
+        }
+        places.sort_unstable_by_key(|(key, _)| *key);
+        let fill = |places: &mut [(RevisionKey, &mut Option<Bytes>)]| {
+            self.use_handle(|backend| {
+                let mut places = places.iter_mut();
+                places.try_for_each(|(key, to)| get(backend, *key, values).map(|row| **to = row))
+            })
+        };
+        blocking(|| places.chunks_mut(READ_ROWS).try_for_each(fill))
     }
 
     pub(super) fn scan(&self, wanted: Scan) -> Result<Scanned, Fatal> {
-        self.read(|backend| scan(backend, wanted))
+        blocking(|| self.use_handle(|backend| scan(backend, wanted)))
     }
 
     pub(super) fn locate(&self, from: RevisionKey, rows: usize) -> Result<LocatedRows, Fatal> {
-        self.read(|backend| locate(backend, from, rows))
+        blocking(|| self.use_handle(|backend| locate(backend, from, rows)))
     }
 
-    fn read<T>(
+    fn use_handle<T>(
         &self,
         read: impl FnOnce(&mut dyn Backend) -> Result<T, EngineError>,
     ) -> Result<T, Fatal> {
-        blocking(|| {
-            let mut backend = self.backend.lock();
-            let result = read(backend.as_deref_mut().ok_or_else(stopped)?);
-            Ok(result.unwrap_or_else(|error| die(&self.path, &error)))
-        })
+        let mut backend = self.backend.lock();
+        let result = read(backend.as_deref_mut().ok_or_else(stopped)?);
+        let result = result.unwrap_or_else(|error| die(&self.path, &error));
+        // A caller with more rows would take the lock again before one that waits.
+        MutexGuard::unlock_fair(backend);
+        Ok(result)
     }
 
     /// Closes the handle. Reads wait for the guard, and fail if it leaves no new handle.
