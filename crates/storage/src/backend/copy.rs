@@ -2,7 +2,7 @@
 //! until the database is closed. So the copy is closed and reopened from time to time, which limits
 //! its memory use. The copy has no effect until the caller makes it the current generation.
 
-use super::engine::{Backend, CompressedRows, EngineError, Pair, Values};
+use super::engine::{Backend, CompressedRows, EngineError, Pair, Pairs, Values};
 use super::keys::{self, Tally};
 use super::values::len_in_tree;
 
@@ -44,8 +44,8 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    fn read(&mut self, old: &mut dyn Backend, end: Vec<u8>) -> Result<Vec<Pair>, EngineError> {
-        let pairs = old.scan(self.next.clone()..end, STEP_PAIRS, STEP_BYTES, Values::Read)?;
+    /// Moves behind these pairs, and returns them as the copy gets them.
+    fn pass(&mut self, pairs: &Pairs) -> impl Iterator<Item = Pair> {
         let last_row = pairs.iter().rfind(|(key, _)| keys::is_row(key));
         for (next, last) in [(&mut self.next, pairs.last()), (&mut self.next_row, last_row)] {
             if let Some((key, _)) = last {
@@ -56,7 +56,7 @@ impl Cursor {
             keys::SCHEMA => keys::encode_schema(keys::SCHEMA_VERSION),
             _ => (key.to_vec(), value.to_vec()),
         };
-        Ok(pairs.iter().map(|(key, value)| copied(key, value)).collect())
+        pairs.iter().map(move |(key, value)| copied(key, value))
     }
 
     /// The revision of the last row that was read; 0 before the first.
@@ -67,8 +67,9 @@ impl Cursor {
 
     /// The next of the rows that have not been read yet.
     pub(crate) fn new_rows(&mut self, old: &mut dyn Backend) -> Result<Vec<Pair>, EngineError> {
-        self.next = self.next_row.clone();
-        self.read(old, keys::tables_range().start)
+        let range = self.next_row.clone()..keys::tables_range().start;
+        let pairs = old.scan(range, STEP_PAIRS, STEP_BYTES, Values::Read)?;
+        Ok(self.pass(&pairs).collect())
     }
 }
 
@@ -151,14 +152,25 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
     }
 
     /// Copies the next pairs of another database, and returns whether there were any. The copy has
-    /// today's format and says so: an earlier Kelson would take its pointers for damage.
+    /// today's format and says so: an earlier Kelson would take its pointers for damage. Compressed values stay as
+    /// they are.
     pub(crate) fn put_next(
         &mut self,
         old: &mut dyn Backend,
         cursor: &mut Cursor,
     ) -> Result<bool, EngineError> {
-        let pairs = cursor.read(old, vec![u8::MAX; 64])?;
-        if pairs.is_empty() { Ok(false) } else { self.put(pairs).map(|()| true) }
+        let rest = cursor.next.clone()..vec![u8::MAX; 64];
+        let (pairs, compressed) =
+            old.scan_compressed(rest, STEP_PAIRS, STEP_BYTES, Values::Read)?;
+        if pairs.is_empty() {
+            return Ok(false);
+        }
+        let is_whole =
+            |(key, _): &Pair| compressed.binary_search_by(|it| it.0[..].cmp(key)).is_err();
+        let whole = cursor.pass(&pairs).filter(is_whole).collect();
+        self.put_compressed(compressed)?;
+        self.put(whole)?;
+        Ok(true)
     }
 
     fn flush(&mut self) -> Result<(), EngineError> {
@@ -209,7 +221,7 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         self.reopen()?;
         let mut backend = self.backend.expect("it was just opened");
         let mut found = ContentChecksums::default();
-        backend.scan_all(Values::Read, &mut |key, value| {
+        backend.scan_all(Values::Check, &mut |key, value| {
             found.add(&key, &value);
             is_wanted()
         })?;

@@ -65,6 +65,8 @@ pub(crate) type Pairs = Vec<(Bytes, Bytes)>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Values {
     Read,
+    /// Each value is read and checked. Rows whose values are compressed come as pointers.
+    Check,
     /// Rows may come as pointers; `keys::check_scanned` takes both forms.
     Skip,
 }

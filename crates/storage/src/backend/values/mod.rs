@@ -115,8 +115,9 @@ impl Database {
                     bytes += pointer.location.len as usize;
                     compressed.push((key.clone(), row));
                 }
-                (Some(pointer), _) if values == Values::Read || !pointer.has_fields() => {
-                    *value = self.values.watch(self.values.read(&open, key, &pointer))?.into();
+                (Some(_), _) => {
+                    let row = self.values.watch(self.values.restore(&open, key, value, values))?;
+                    *value = row.map_or_else(|| value.clone(), Bytes::from);
                 }
                 _ => {}
             }
@@ -263,7 +264,7 @@ impl Backend for Database {
             let failed = failure("scan", &self.values.dir, *number);
             return Err(failed(damaged("its record does not match the rows")));
         }
-        if values == Values::Read {
+        if values != Values::Skip {
             self.values.clear_suspicion();
         }
         Ok(())

@@ -64,8 +64,14 @@ impl ValueReader {
         values: Values,
     ) -> Result<Option<Vec<u8>>, EngineError> {
         let pointer = pointer_in(key, stored)?;
-        let wanted = pointer.filter(|it| values == Values::Read || !it.has_fields());
-        wanted.map(|pointer| self.read(open, key, &pointer)).transpose()
+        match (pointer, values) {
+            (None, _) => Ok(None),
+            (Some(pointer), Values::Skip) if pointer.has_fields() => Ok(None),
+            (Some(pointer), Values::Check) if pointer.has_compressed_value() => {
+                self.read_compressed(open, key, &pointer).map(|_| None)
+            }
+            (Some(pointer), _) => self.read(open, key, &pointer).map(Some),
+        }
     }
 
     /// The checked row of a pointer.
