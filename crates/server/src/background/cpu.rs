@@ -1,29 +1,23 @@
-//! Turns group commit on while this member's threads wait for a CPU. With CPU to spare, no write is delayed.
+//! Turns group commit on while the machine is short of CPU. With CPU to spare, no write is delayed.
 
 use std::time::Duration;
 
 use kelson_raft::Node;
-use procfs::process::Process;
 use procfs::{CurrentSI, KernelStats};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Fewer entries in an interval are too far apart to share a round.
 const ENTRIES_MIN: u64 = 50;
-/// The time in run queues per interval above which group commit begins, and below which it ends. They are
-/// far apart, because group commit itself shortens that time.
-const BEGIN: Duration = Duration::from_millis(200);
-const END: Duration = Duration::from_millis(40);
-/// Wakeups alone can keep that time above [`END`], so it also ends if this share of the CPU time is idle.
-const IDLE_PERCENT: u64 = 60;
+/// The idle share of the CPU time below which group commit begins, and above which it ends. They are apart,
+/// because group commit itself saves CPU time. Unit: percent.
+const BEGIN: u64 = 15;
+const END: u64 = 35;
 
-/// Counters that are zero if the kernel lacks them.
+/// The CPU time of the machine. Unit: ticks.
 #[derive(Clone, Copy, Default)]
 struct Usage {
-    /// Of all threads.
-    in_run_queues: Duration,
-    /// Of the machine.
-    idle_ticks: u64,
-    ticks: u64,
+    idle: u64,
+    all: u64,
 }
 
 pub(super) async fn run(node: Node) {
@@ -35,7 +29,7 @@ pub(super) async fn run(node: Node) {
         ticker.tick().await;
         let entries = node.reader().applied().index.saturating_sub(applied);
         applied += entries;
-        let now = (entries >= ENTRIES_MIN).then(Usage::read);
+        let now = (entries >= ENTRIES_MIN).then(Usage::read).flatten();
         is_short = now.zip(before).is_some_and(|(now, before)| now.is_short(before, is_short));
         node.set_group_commit(is_short);
         before = now;
@@ -43,25 +37,16 @@ pub(super) async fn run(node: Node) {
 }
 
 impl Usage {
-    fn read() -> Self {
-        let threads = Process::myself().and_then(|process| process.tasks()).into_iter().flatten();
-        let waited = threads.flat_map(|it| it?.schedstat()).map(|it| it.run_delay).sum();
-        let (idle_ticks, busy) = KernelStats::current().map_or((0, 0), |stats| {
-            let cpu = stats.total;
-            let interrupts = cpu.irq.unwrap_or(0) + cpu.softirq.unwrap_or(0);
-            (cpu.idle + cpu.iowait.unwrap_or(0), cpu.user + cpu.nice + cpu.system + interrupts)
-        });
-        Self { in_run_queues: Duration::from_nanos(waited), idle_ticks, ticks: idle_ticks + busy }
+    fn read() -> Option<Self> {
+        let cpu = KernelStats::current().ok()?.total;
+        let idle = cpu.idle + cpu.iowait.unwrap_or(0);
+        let interrupts = cpu.irq.unwrap_or(0) + cpu.softirq.unwrap_or(0);
+        Some(Self { idle, all: idle + cpu.user + cpu.nice + cpu.system + interrupts })
     }
 
     fn is_short(self, before: Self, was_short: bool) -> bool {
-        // The sum falls when a thread ends.
-        let Some(waited) = self.in_run_queues.checked_sub(before.in_run_queues) else {
-            return was_short;
-        };
-        let idle = self.idle_ticks.saturating_sub(before.idle_ticks);
-        let is_idle = 100 * idle > IDLE_PERCENT * self.ticks.saturating_sub(before.ticks);
-        waited > if was_short && !is_idle { END } else { BEGIN }
+        let idle = self.idle.saturating_sub(before.idle);
+        100 * idle < self.all.saturating_sub(before.all) * if was_short { END } else { BEGIN }
     }
 }
 
@@ -70,22 +55,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shortage_ends_on_an_idle_machine_unless_threads_still_wait_long() {
-        for (millis, idle_ticks, was_short, is_short) in [
-            (100, 0, false, false),
-            (300, 0, false, true),
-            (100, 40, true, true),
-            (30, 40, true, false),
-            (100, 75, true, false),
-            (300, 95, true, true),
-        ] {
-            let now =
-                Usage { in_run_queues: Duration::from_millis(millis), idle_ticks, ticks: 100 };
-            assert_eq!(
-                now.is_short(Usage::default(), was_short),
-                is_short,
-                "{millis} {idle_ticks}"
-            );
+    fn a_shortage_begins_on_a_full_machine_and_ends_with_cpu_to_spare() {
+        for (idle, was_short, is_short) in
+            [(10, false, true), (25, false, false), (25, true, true), (40, true, false)]
+        {
+            let now = Usage { idle, all: 100 };
+            assert_eq!(now.is_short(Usage::default(), was_short), is_short, "{idle} %");
         }
     }
 }
