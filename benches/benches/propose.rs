@@ -49,7 +49,8 @@ fn propose(criterion: &mut Criterion) {
     let runtime = Runtime::new().expect("make a runtime");
     let dir = tempfile::tempdir().expect("make a directory");
     let config = NodeConfig::with_defaults(dir.path().join("data"));
-    let (node, _reader) = runtime.block_on(Node::start(config)).expect("start a member");
+    let (node, _reader, _) =
+        runtime.block_on(kelson_member::start(config)).expect("start a member");
     let mut group = criterion.benchmark_group("propose");
     group.throughput(Throughput::Elements(1)).measurement_time(Duration::from_secs(5));
     for writers in [1, 64, 512] {

@@ -101,7 +101,7 @@ async fn migrated_release(client: &Client) -> Result<String, Failure> {
     });
     let migrated =
         || report.states().filter_map(|(_, state)| state.migrated_release.as_deref()).min();
-    match running.min().or_else(migrated).unwrap_or(kelson_raft::NEWEST_RELEASE) {
+    match running.min().or_else(migrated).unwrap_or(kelson_migration::NEWEST_RELEASE) {
         "3.4" => Err(Failure::error(
             "this cluster came from etcd 3.4, which cannot share a cluster with Kelson: stop it and run `kelson \
              export --each-member`, or choose a newer --etcd-version",

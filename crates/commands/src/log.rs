@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use kelson_api::Message;
 use kelson_api::command::Command;
 use kelson_api::command::command::Op;
-use kelson_raft::{DecodedRecord, decode_log};
+use kelson_member::{DecodedRecord, decode_log};
 use kelson_storage::LogId;
 use serde_json::{Value, json};
 

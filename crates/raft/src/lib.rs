@@ -1,41 +1,36 @@
-//! Raft consensus for Kelson, built on openraft. [`Node`] is the entry point: it opens the log and
-//! the state, runs consensus, and returns the result of a command once it is applied locally.
+//! Raft consensus for Kelson, built on openraft. [`Node`] is the entry point: it runs consensus on an open
+//! log and state, and returns the result of a command once it is applied locally.
 //!
 //! Each module uses only those above it in this list:
 //!
 //! - `core`: what everything else uses: openraft's types, their encoding, settings, errors.
+//! - `hooks`: what a migration from etcd plugs into consensus.
 //! - `admission`: the rule that keeps out members that lost data, and former incarnations.
-//! - `plan`: decides from facts what a start does.
 //! - `peers`: the other members: their URLs, their identities and the connections to them.
-//! - `rollback`: keeps etcd's files current during the rollback window.
 //! - `storage`: openraft's log and state machine, the callers that wait for them, the status.
 //! - `snapshot`: sends and receives the whole state, and purges the log that it replaces.
 //! - `requests`: passes writes and linearizable reads to the leader.
-//! - `membership`: starts, elections, hand-overs and membership changes.
+//! - `membership`: elections, hand-overs and membership changes.
 //! - `transport`: openraft's messages to other members, and the service that answers theirs.
-//! - `offline`: opens, makes, takes over, exports, checks and recovers the files of a member that does
-//!   not run.
-//! - `etcd`: translates the messages to and from members that run etcd.
 //! - `node`: a running member: starts all of the above and passes each call on.
+//! - `internals`: what the crates for migration and for the start need of the above.
 //!
 //! A write passes `proposer` (admission, batching) -> openraft -> `log_store` (fsync on the log's
 //! writer thread) -> openraft (commit) -> `state_machine` (apply) -> the caller, which is
 //! registered in `waiters`. A linearizable read first passes `reads`, where the leader asks a
 //! quorum (`read_index`) whether it still leads. The caller then reads the store itself.
 //!
-//! Only this crate uses openraft, and only `codec` defines how consensus data is encoded on disk.
+//! Only this crate and `kelson-migration` name openraft, and only `codec` defines how consensus data is encoded on disk.
 //! The crate does not talk to clients and does not decide what a command does.
 
 mod admission;
 mod core;
-mod etcd;
+pub mod hooks;
+pub mod internals;
 mod membership;
 mod node;
-mod offline;
 mod peers;
-mod plan;
 mod requests;
-mod rollback;
 mod snapshot;
 mod storage;
 mod transport;
@@ -46,33 +41,17 @@ pub use self::core::connect::{
     PeerConnector, PeerIo, authority_of, channel_to, lazy_channel, plain_connector,
 };
 pub use self::core::epoch::epoch_of;
-pub use self::core::error::{SeedError, StartError, TakeoverError};
-pub use self::core::etcd_http::FROM_KELSON;
+pub use self::core::error::StartError;
 pub use self::core::http2_probe::{Http2Answer, probe_http2};
 pub use self::core::identity::{bootstrap_member_id, cluster_id};
 pub use self::core::ids::{LogIndex, MemberId, Term};
 pub use self::core::names::member_name;
 pub use self::core::propose_error::ProposeError;
 pub use self::core::ticker::Ticker;
-#[doc(hidden)]
-pub use etcd::message as etcd_message;
-pub use membership::join::NO_DATA;
 pub use membership::member_change::MemberChange;
 pub use membership::succession::Opinions;
+pub use node::opened::{FirstStart, Hooks, Opened, OpenedFiles};
 pub use node::{Ending, FailoverState, Node};
-pub use offline::check::{CheckReport, check};
-pub use offline::dump::{DecodedRecord, DumpError, decode_log};
-pub use offline::export::{
-    Export, ExportError, HandBack, NEWEST_RELEASE, export, exported_release, hand_back,
-    keep_migrated_release, migrated_release,
-};
-pub use offline::readdress::readdress;
-pub use offline::recover::{Replacement, bump_revision, make_survivor};
-pub use offline::replay::replay_into;
-pub use offline::restore::{Restore, RestoreError, restore};
-pub use offline::salvage::{Losses, salvage};
-pub use offline::survey::{PeerAnswer, Survey, ask_member, survey};
-pub use offline::takeover::{PreparedTakeover, prepare_takeover};
 pub use peers::PeerChannel;
 pub use peers::admit::disputed_revision;
 pub use peers::credentials::Credentials;

@@ -1,6 +1,7 @@
 //! `cargo xtask layers`: checks which modules of a crate use which. The documentation at the top of
 //! a crate's lib.rs lists its modules, and each may use only those above it in this list. Besides,
-//! no files of a crate may use each other in a circle, except a module and those inside it.
+//! no files of a crate may use each other in a circle, except a module and those inside it. Among the
+//! crates, it checks the order of [`CRATES`], and which of them name openraft.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,27 +16,67 @@ use crate::peers::capture;
 /// The path of a module or an item inside its crate.
 type Name = Vec<String>;
 
+/// The main line of the packages. Each may depend only on those before it.
+const CRATES: [&str; 8] = [
+    "kelson-api",
+    "kelson-storage",
+    "kelson-etcd-files",
+    "kelson-raft",
+    "kelson-migration",
+    "kelson-member",
+    "kelson-server",
+    "kelson",
+];
+
+/// Consensus must be readable without etcd's files, although they come before it in [`CRATES`].
+const APART: (&str, &str) = ("kelson-raft", "kelson-etcd-files");
+
+/// The packages that may depend on openraft.
+const OPENRAFT_USERS: [&str; 3] = ["kelson-raft", "kelson-migration", "workspace-hack"];
+
 pub(crate) fn run() -> Result<(), String> {
-    let mut wrong = Vec::new();
-    for source in sources()? {
+    let text = capture(cargo().args(["metadata", "--no-deps", "--format-version=1"]))?;
+    let metadata: Value =
+        serde_json::from_str(&text).map_err(|e| format!("cargo metadata: {e}"))?;
+    let mut wrong = forbidden_dependencies(&metadata);
+    for source in sources(&metadata) {
         let name = source.strip_prefix(root()).unwrap_or(&source).display();
         wrong.extend(check(&source)?.into_iter().map(|line| format!("{name}: {line}")));
     }
     if wrong.is_empty() { Ok(()) } else { Err(format!("\n  {}", wrong.join("\n  "))) }
 }
 
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// Returns a line for each dependency that the order of the crates forbids. Those of tests are free.
+fn forbidden_dependencies(metadata: &Value) -> Vec<String> {
+    let place = |name: &str| CRATES.iter().position(|listed| *listed == name);
+    let mut wrong = Vec::new();
+    for package in items(&metadata["packages"]) {
+        let name = package["name"].as_str().unwrap_or_default();
+        let dependencies = items(&package["dependencies"]).filter(|it| it["kind"] != "dev");
+        for used in dependencies.filter_map(|it| it["name"].as_str()) {
+            if place(name).zip(place(used)).is_some_and(|(own, other)| other > own)
+                || (name, used) == APART
+                || (used.starts_with("openraft") && !OPENRAFT_USERS.contains(&name))
+            {
+                wrong.push(format!("{name} depends on {used}"));
+            }
+        }
+    }
+    wrong
+}
+
 /// The folders of all libraries and binaries of the workspace.
-fn sources() -> Result<BTreeSet<PathBuf>, String> {
-    let text = capture(cargo().args(["metadata", "--no-deps", "--format-version=1"]))?;
-    let metadata: Value =
-        serde_json::from_str(&text).map_err(|e| format!("cargo metadata: {e}"))?;
-    let items = |list: &Value| list.as_array().cloned().unwrap_or_default();
-    let targets = items(&metadata["packages"]).into_iter().flat_map(|it| items(&it["targets"]));
+fn sources(metadata: &Value) -> BTreeSet<PathBuf> {
+    let targets = items(&metadata["packages"]).flat_map(|it| items(&it["targets"]));
     let tops = targets.filter_map(|target| target["src_path"].as_str().map(PathBuf::from));
     let is_source = |top: &PathBuf| top.ends_with("src/lib.rs") || top.ends_with("src/main.rs");
     let is_binary = |top: &PathBuf| top.ends_with("main.rs") && top.iter().any(|it| it == "bin");
     let tops = tops.filter(|top| is_source(top) || is_binary(top));
-    Ok(tops.filter_map(|top| top.parent().map(Path::to_owned)).collect())
+    tops.filter_map(|top| top.parent().map(Path::to_owned)).collect()
 }
 
 /// Returns a line for each import that the order of the modules forbids, and for each circle.
@@ -281,6 +322,21 @@ mod tests {
         ] {
             assert_eq!(found(&[("low.rs", text), high]), ["low uses high::Roof"], "{text}");
         }
+    }
+
+    #[test]
+    fn a_crate_may_depend_on_earlier_ones_only() {
+        let is_allowed = |package: &str, used: &str, kind: Option<&str>| {
+            let dependencies = [serde_json::json!({ "name": used, "kind": kind })];
+            let packages = [serde_json::json!({ "name": package, "dependencies": dependencies })];
+            forbidden_dependencies(&serde_json::json!({ "packages": packages })).is_empty()
+        };
+        assert!(is_allowed("kelson-migration", "kelson-raft", None));
+        assert!(is_allowed("kelson-migration", "openraft", None));
+        assert!(is_allowed("kelson-raft", "kelson-member", Some("dev")));
+        assert!(!is_allowed("kelson-raft", "kelson-migration", None));
+        assert!(!is_allowed("kelson-raft", "kelson-etcd-files", None));
+        assert!(!is_allowed("kelson-member", "openraft", None));
     }
 
     #[test]

@@ -3,4 +3,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| kelson_raft::etcd_message::fuzz(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| kelson_migration::etcd_message::fuzz(data));

@@ -249,7 +249,8 @@ fn config(data: &Path) -> NodeConfig {
 async fn live(home: &Path, data: &Path) -> Result<(), String> {
     let mut last = String::new();
     for moment in 1..=MOMENTS {
-        let (node, reader) = Node::start(config(data)).await.map_err(|error| error.to_string())?;
+        let (node, reader, _) =
+            kelson_member::start(config(data)).await.map_err(|error| error.to_string())?;
         let begun = node.log().last_id().index;
         for number in 0..PUTS {
             let text = format!("{moment}/{number}/");
@@ -289,8 +290,8 @@ async fn purged(node: &Node, upto: u64) -> Result<(), String> {
 async fn start(home: &Path, data: &Path) -> Result<(), String> {
     let wanted = fs::read_to_string(home.join("facts")).map_err(|error| error.to_string())?;
     let (term, wanted) = wanted.split_once('\n').ok_or("no facts")?;
-    let started = Node::start(config(data)).await;
-    let (node, reader) = started.map_err(|error| format!("REFUSED: {error}"))?;
+    let started = kelson_member::start(config(data)).await;
+    let (node, reader, _) = started.map_err(|error| format!("REFUSED: {error}"))?;
     let found = facts(&node, &reader).await;
     let found = found.map_err(|error| format!("WRONG: it starts and answers nothing: {error}"))?;
     if found != wanted {

@@ -9,7 +9,7 @@ use kelson_backup::changes::Catalog;
 use kelson_backup::{Parent, Record, Repository, RevisionBump};
 use kelson_config::Url;
 use kelson_etcd_files::Database;
-use kelson_raft::{Restore, RestoreError};
+use kelson_member::{Restore, RestoreError};
 use kelson_report::text::quoted;
 use kelson_storage::Position;
 

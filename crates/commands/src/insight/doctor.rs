@@ -49,7 +49,7 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
     }
     if !dir.is_empty() {
         refuse_root_for_others(Path::new(dir), "member/identity").map_err(Failure::error)?;
-        let checked = report_io(|| kelson_raft::check(Path::new(dir))).map_err(Failure::error)?;
+        let checked = report_io(|| kelson_member::check(Path::new(dir))).map_err(Failure::error)?;
         let title = format!("The files in {dir} have a problem");
         let fix = "Delete nothing, and follow the advice above. A start of the member decides in the same way.";
         report.findings.extend(

@@ -25,7 +25,7 @@ pub(super) fn readdress(flags: Flags<'_>) -> Result<(), Failure> {
     let urls = members.iter().map(|member| (member.id, member.peer_ur_ls.clone()));
     if !flags.is_on("dry-run") {
         let urls: BTreeMap<_, _> = urls.collect();
-        kelson_raft::readdress(data_dir, &survey, urls).map_err(Failure::error)?;
+        kelson_member::readdress(data_dir, &survey, urls).map_err(Failure::error)?;
     }
     for (member, before) in members.iter().zip(&survey.members) {
         let name = name(member);

@@ -12,7 +12,7 @@ use kelson_api::etcdserverpb::{
 };
 use kelson_api::peer::ReportRequest;
 use kelson_client::{CallError, Client};
-use kelson_raft::{Replacement, Survey};
+use kelson_member::{Replacement, Survey};
 use kelson_report::model::Report;
 use kelson_storage::{Identity, OpenError};
 use tokio::runtime::Runtime;

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use kelson_raft::PeerAnswer;
+use kelson_member::PeerAnswer;
 use kelson_storage::{check_movable, place_member};
 use tokio::runtime::Runtime;
 

@@ -4,7 +4,7 @@ use std::io::{BufRead, IsTerminal, Write};
 use std::num::NonZeroU64;
 use std::path::Path;
 
-use kelson_raft::{PeerAnswer, bump_revision, make_survivor};
+use kelson_member::{PeerAnswer, bump_revision, make_survivor};
 use kelson_storage::DataDir;
 
 use super::args::Flags;

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
-use kelson_raft::PreparedTakeover;
+use kelson_member::PreparedTakeover;
 use kelson_storage::Imported;
 
 use super::{ToolError, offline};
@@ -17,8 +17,9 @@ pub(super) fn import(matches: &ArgMatches) -> Result<(), ToolError> {
     offline::must_exist(&dir)?;
     refuse_root_for_others(&dir, "member/snap/db").map_err(ToolError::new)?;
     let mut progress = offline::ImportProgress::default();
-    let done =
-        kelson_raft::prepare_takeover(&dir, wal_dir.as_deref(), &mut |done| progress.report(done));
+    let done = kelson_member::prepare_takeover(&dir, wal_dir.as_deref(), &mut |done| {
+        progress.report(done)
+    });
     drop(progress);
     let dir = dir.display();
     match done.map_err(ToolError::new)? {

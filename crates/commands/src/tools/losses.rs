@@ -2,14 +2,15 @@
 
 use std::path::Path;
 
-use kelson_raft::{Losses, StartError};
+use kelson_member::Losses;
+use kelson_raft::StartError;
 
 use super::progress::report_io;
 
 /// Makes a member in `copy` of what can be read in `dir`. The lost keys go to standard output, one in each line,
 /// and all else to standard error. Returns `None` if nothing has to be skipped.
 pub(crate) fn salvage(dir: &Path, copy: &Path) -> Result<Option<Losses>, StartError> {
-    let Some(losses) = report_io(|| kelson_raft::salvage(dir, copy))? else {
+    let Some(losses) = report_io(|| kelson_member::salvage(dir, copy))? else {
         eprintln!("Nothing has to be skipped.");
         return Ok(None);
     };

@@ -76,7 +76,7 @@ pub(super) fn file(matches: &ArgMatches, command: &str) -> Result<PathBuf, ToolE
 
 pub(super) fn check(matches: &ArgMatches) -> Result<(), ToolError> {
     let dir = data_dir(matches).unwrap_or_else(|| "default.etcd".into());
-    let checked = kelson_raft::check(&dir).map_err(ToolError::new)?;
+    let checked = kelson_member::check(&dir).map_err(ToolError::new)?;
     for fact in &checked.facts {
         print::out(&format!("{fact}\n"));
     }
@@ -151,7 +151,7 @@ pub(crate) fn open_complete(
         applied + 1,
         copy.path().display()
     );
-    kelson_raft::replay_into(dir, copy.path()).map_err(ToolError::new)?;
+    kelson_member::replay_into(dir, copy.path()).map_err(ToolError::new)?;
     open(copy.path()).map(|stopped| (Some(copy), stopped))
 }
 

@@ -17,7 +17,8 @@ use kelson_etcd_files::{
     Database, DigestCheck, EXPORT_PART_DIR, EtcdFileError, EtcdVersion, OutsideLog, QuotaRule,
     check_digest,
 };
-use kelson_raft::{Export, HandBack, Restore, RestoreError};
+use kelson_member::{Restore, RestoreError};
+use kelson_migration::{Export, HandBack};
 use kelson_report::text::quoted;
 use kelson_storage::Imported;
 use kelson_storage::offline::StoppedMember;
@@ -154,7 +155,8 @@ pub(crate) fn carry_out(
             Some(Unfinished::new(part).map_err(|error| RestoreError::Unpack(error.to_string()))?);
         decompress(part)
     };
-    let done = kelson_raft::restore(request, decompress, raise, &mut |done| progress.report(done));
+    let done =
+        kelson_member::restore(request, decompress, raise, &mut |done| progress.report(done));
     drop((progress, unfinished));
     let (identity, imported) = done.map_err(ToolError::new)?;
     let Imported { rows, revision, compacted, leases, users, .. } = imported;
@@ -242,9 +244,9 @@ fn export_in_place(
         ));
     }
     super::refuse_root_for_others(dir, "member/identity").map_err(ToolError::new)?;
-    let (done, need) = kelson_raft::hand_back(dir, version, quota).map_err(ToolError::new)?;
+    let (done, need) = kelson_member::hand_back(dir, version, quota).map_err(ToolError::new)?;
     let version = match version {
-        "" => kelson_raft::exported_release(dir).map_err(ToolError::new)?,
+        "" => kelson_migration::exported_release(dir).map_err(ToolError::new)?,
         given => given.to_owned(),
     };
     let outside = OutsideLog::at(dir, Path::new(wal_dir)).filter(|_| !wal_dir.is_empty());
@@ -287,9 +289,9 @@ fn export_member(
         Some(given) => given.clone(),
         None => {
             let dir = matches.get_one::<String>("data-dir").map_or("", String::as_str);
-            kelson_raft::migrated_release(Path::new(dir))
+            kelson_migration::migrated_release(Path::new(dir))
                 .map_err(ToolError::new)?
-                .unwrap_or(kelson_raft::NEWEST_RELEASE.to_owned())
+                .unwrap_or(kelson_migration::NEWEST_RELEASE.to_owned())
         }
     };
     let request = Export {
@@ -306,7 +308,7 @@ fn export_member(
     };
     let _part = Unfinished::new(&request.target.join(EXPORT_PART_DIR)).map_err(ToolError::new)?;
     let (identity, need) =
-        kelson_raft::export(stopped, &request, quota_rule(matches)).map_err(ToolError::new)?;
+        kelson_migration::export(stopped, &request, quota_rule(matches)).map_err(ToolError::new)?;
     let list: Vec<String> = request
         .initial_cluster
         .iter()

@@ -202,7 +202,7 @@ pub(crate) fn check_donor(record: Record, applied: LogId, needed: LogId) -> Verd
 }
 
 /// Whether no log can have both entries: terms never fall along a log.
-pub(crate) fn contradict(one: LogId, other: LogId) -> bool {
+pub fn contradict(one: LogId, other: LogId) -> bool {
     one.index <= other.index && one.term > other.term
         || one.index >= other.index && one.term < other.term
 }

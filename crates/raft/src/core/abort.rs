@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 /// Aborts the process because durability or determinism is no longer guaranteed. No destructors
 /// run, so nothing is written after the failure.
-pub(crate) fn abort(doing: &str, cause: &dyn Display) -> ! {
+pub fn abort(doing: &str, cause: &dyn Display) -> ! {
     tracing::error!(doing, %cause, "fatal: the process ends to protect the data");
     std::process::abort()
 }

@@ -17,7 +17,7 @@ use tonic::Status;
 ///
 /// # Cancel safety
 /// Dropping the future does not stop the work.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub async fn blocking<T: Send + 'static>(
     is_simulated: bool,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {

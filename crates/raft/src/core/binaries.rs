@@ -12,21 +12,23 @@ use crate::core::progress::Progress;
 
 /// The binaries of the members. Clones give the same answers.
 #[derive(Clone)]
-pub(crate) struct Binaries {
-    pub(crate) reader: Reader,
-    pub(crate) progress: Arc<Progress>,
+pub struct Binaries {
+    /// The state, which names the members that run etcd.
+    pub reader: Reader,
+    /// The log, which may have a change by an etcd that the state lacks.
+    pub progress: Arc<Progress>,
 }
 
 impl Binaries {
     /// Whether any member may run etcd. Each new entry must then have a form for etcd. The state alone
     /// cannot tell, because it may lack the entry that has added this member.
-    pub(crate) fn is_mixed(&self) -> bool {
+    pub fn is_mixed(&self) -> bool {
         // In this order, so that a change that is applied meanwhile is not missed.
         self.progress.awaits_etcd_change() || self.reader.is_mixed()
     }
 
     /// Whether a member runs etcd, is about to, or has not said what it runs where etcd can join.
-    pub(crate) fn may_run_etcd(&self, member: u64) -> bool {
+    pub fn may_run_etcd(&self, member: u64) -> bool {
         self.is_mixed() && self.reader.storage_uuid(member).is_none()
     }
 }

@@ -85,7 +85,8 @@ struct MembershipEntry {
     change: Bytes,
 }
 
-pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
+/// A vote as the log keeps it.
+pub fn encode_vote(vote: &Vote) -> Bytes {
     let record = VoteRecord {
         term: vote.leader_id.term,
         voted_for: vote.leader_id.voted_for,
@@ -94,7 +95,8 @@ pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
     record.encode_to_vec().into()
 }
 
-pub(crate) fn decode_vote(bytes: Bytes) -> Result<Vote, DecodeError> {
+/// The inverse of [`encode_vote`].
+pub fn decode_vote(bytes: Bytes) -> Result<Vote, DecodeError> {
     let record = VoteRecord::decode(bytes)
         .map_err(|source| DecodeError::Malformed { what: "vote", source })?;
     Ok(if record.committed {
@@ -130,18 +132,20 @@ fn membership_of(record: MembershipRecord) -> Result<Membership, DecodeError> {
     Membership::new(voters, nodes).map_err(|e| DecodeError::Membership(e.into()))
 }
 
-pub(crate) fn encode_membership(membership: &Membership) -> Bytes {
+/// A membership as the state keeps it.
+pub fn encode_membership(membership: &Membership) -> Bytes {
     membership_record(membership).encode_to_vec().into()
 }
 
-pub(crate) fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
+/// The inverse of [`encode_membership`].
+pub fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
     let record = MembershipRecord::decode(bytes)
         .map_err(|source| DecodeError::Malformed { what: "membership", source })?;
     membership_of(record)
 }
 
 /// Converts an entry to its storage form, without copying the commands.
-pub(crate) fn encode_entry(entry: &Entry) -> log::Entry {
+pub fn encode_entry(entry: &Entry) -> log::Entry {
     let (kind, payload) = match &entry.payload {
         Payload::Blank => (BLANK, Bytes::new()),
         Payload::Commands(commands) => (COMMANDS, commands.0.clone()),
@@ -157,7 +161,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> log::Entry {
 }
 
 /// The inverse of [`encode_entry`].
-pub(crate) fn decode_entry(entry: log::Entry) -> Result<Entry, DecodeError> {
+pub fn decode_entry(entry: log::Entry) -> Result<Entry, DecodeError> {
     let payload = match entry.kind {
         BLANK => Payload::Blank,
         COMMANDS => Payload::Commands(Commands(entry.payload)),

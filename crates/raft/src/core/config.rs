@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson_etcd_files::OutsideLog;
 use kelson_storage::Identity;
 use kelson_storage::log::{Disk, DoneCallback, Log};
 use openraft::{Config, SnapshotPolicy};
@@ -141,7 +140,7 @@ impl NodeConfig {
     }
 
     /// The settings of a tool, which has no flags of the member and needs little memory.
-    pub(crate) fn for_tool(data_dir: &Path) -> NodeConfig {
+    pub fn for_tool(data_dir: &Path) -> NodeConfig {
         let mut config =
             NodeConfig { initial_cluster: Vec::new(), ..Self::with_defaults(data_dir) };
         config.storage.keys_bytes = kelson_storage::offline::KEYS_BYTES;
@@ -153,9 +152,10 @@ impl NodeConfig {
         Duration::from_secs(5) + 2 * self.election_timeout
     }
 
-    /// The directory of `--wal-dir`, unless that is the usual one.
-    pub(crate) fn outside_log(&self) -> Option<OutsideLog> {
-        OutsideLog::at(&self.data_dir, self.etcd_wal_dir.as_deref()?)
+    /// The peer URLs of the other members in `--initial-cluster`.
+    pub fn other_member_urls(&self) -> Vec<String> {
+        let others = self.initial_cluster.iter().filter(|(name, _)| *name != self.name);
+        others.flat_map(|(_, urls)| urls.clone()).collect()
     }
 
     /// How much of the log may wait for the disk. Unit: bytes.
@@ -165,7 +165,7 @@ impl NodeConfig {
 
     /// Computes the identity of this member and the initial members of the cluster from the flags.
     /// All initial members compute the same cluster.
-    pub(crate) fn initial_identity_and_members(
+    pub fn initial_identity_and_members(
         &self,
     ) -> Result<(Identity, BTreeMap<u64, Peer>), StartError> {
         let own = self.own_urls()?;
@@ -183,7 +183,7 @@ impl NodeConfig {
     }
 
     /// The peer URLs of this member in `--initial-cluster`. They must match the advertised ones.
-    pub(crate) fn own_urls(&self) -> Result<&[String], StartError> {
+    pub fn own_urls(&self) -> Result<&[String], StartError> {
         let own = self.initial_cluster.iter().find(|(name, _)| *name == self.name);
         let Some((name, urls)) = own else {
             return Err(StartError::NotInInitialCluster(self.name.clone()));
@@ -225,7 +225,8 @@ impl NodeConfig {
     }
 }
 
-pub(crate) fn sorted(urls: &[String]) -> Vec<String> {
+/// The URLs in an order in which two lists can be compared.
+pub fn sorted(urls: &[String]) -> Vec<String> {
     let mut urls = urls.to_vec();
     urls.sort_unstable();
     urls

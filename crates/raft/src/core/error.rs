@@ -3,7 +3,6 @@
 
 use std::error::Error;
 
-use kelson_etcd_files::{EtcdFileError, ImportError};
 use kelson_storage::log::LogError;
 use kelson_storage::{Fence, OpenError};
 
@@ -11,10 +10,10 @@ use crate::core::codec::DecodeError;
 use crate::core::types::OpenraftError;
 
 /// The advice for a member that only a replacement can bring back.
-pub(crate) const REPLACE: &str = "remove this member and add it again with `kelson recover --data-dir DIR \
+pub const REPLACE: &str = "remove this member and add it again with `kelson recover --data-dir DIR \
                                   --rejoin CLIENT-URL`, which keeps its files";
 
-/// Why [`crate::Node::start`] failed. Nothing is left running.
+/// Why a member did not start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Two members of `--initial-cluster` have the same URLs.
@@ -103,7 +102,7 @@ pub enum StartError {
     Refused(String),
     /// The data directory of an etcd cannot be taken over.
     #[error("take over the data of etcd: {0}")]
-    Adopt(#[from] TakeoverError),
+    Adopt(#[source] Box<dyn Error + Send + Sync>),
     /// The log cannot be opened.
     #[error("open the log: {0}")]
     Log(#[from] LogError),
@@ -122,12 +121,13 @@ pub enum StartError {
 }
 
 impl StartError {
-    pub(crate) fn consensus(error: impl Error + Send + Sync + 'static) -> Self {
+    /// Wraps an error of openraft.
+    pub fn consensus(error: impl Error + Send + Sync + 'static) -> Self {
         Self::Consensus(Box::new(error))
     }
 
     /// The error of a member that is fenced.
-    pub(crate) fn fenced(member: u64, fence: Fence) -> Self {
+    pub fn fenced(member: u64, fence: Fence) -> Self {
         match fence {
             Fence::Emptied => Self::AlreadyBootstrapped(member),
             Fence::Reverted => Self::Outdated(member),
@@ -170,41 +170,4 @@ fn diverged_text(member: u64) -> String {
          copies, and this one may have acknowledged writes that they lack; save its data with `kelson \
          export`, then {REPLACE}"
     )
-}
-
-const DAMAGE_ADVICE: &str = "; nothing was changed: if etcd cannot start on these files either, remove this \
-                             member and add it again, or restore a snapshot if it is the only one";
-
-/// Why a data directory of etcd was not taken over. The directory is unchanged.
-#[derive(Debug, thiserror::Error)]
-pub enum TakeoverError {
-    /// A file of etcd cannot be read.
-    #[error("{0}{advice}", advice = if .0.is_damage() { DAMAGE_ADVICE } else { "" })]
-    File(#[from] EtcdFileError),
-    /// The directory is in a state that cannot be taken over.
-    #[error("{0}")]
-    Refused(String),
-    /// The state cannot be written.
-    #[error(transparent)]
-    Import(#[from] ImportError),
-    /// The new directory cannot be created.
-    #[error(transparent)]
-    Dir(#[from] OpenError),
-    /// The identity or the log cannot be written.
-    #[error(transparent)]
-    Seed(#[from] SeedError),
-}
-
-/// Why the identity or the log could not be written.
-#[derive(Debug, thiserror::Error)]
-pub enum SeedError {
-    /// The directory cannot be written.
-    #[error(transparent)]
-    Dir(#[from] OpenError),
-    /// The log cannot be written.
-    #[error("write the log: {0}")]
-    Log(#[from] LogError),
-    /// The members cannot form a cluster.
-    #[error("impossible membership: {0}")]
-    Membership(#[source] OpenraftError),
 }

@@ -19,7 +19,7 @@ use crate::core::types::{Membership, Vote};
 
 /// Indexes are those of storage: the first entry has index 1. The fields are grouped by who writes them.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub struct Progress {
     member_id: u64,
     started: Instant,
     /// The highest term and the end of the log at startup.
@@ -39,7 +39,7 @@ pub(crate) struct Progress {
     shown: ShownStatus,
     pub(crate) failures: LeaderFailures,
     pub(crate) disk: DiskBacklog,
-    pub(crate) clock: Arc<Clock>,
+    pub clock: Arc<Clock>,
     /// This and the next one are set through the node.
     pub(crate) avoids_leadership: AtomicBool,
     /// The others reach this member through a proxy.
@@ -223,7 +223,7 @@ impl Progress {
         self.committed.load(Ordering::Acquire)
     }
 
-    pub(crate) fn applied(&self) -> u64 {
+    pub fn applied(&self) -> u64 {
         self.applied.index.load(Ordering::Acquire)
     }
 
@@ -334,7 +334,7 @@ impl Progress {
     }
 
     /// The term in which this member leads, as far as it knows; 0 = none.
-    pub(crate) fn leading_term(&self) -> u64 {
+    pub fn leading_term(&self) -> u64 {
         self.vote.leading_term.load(Ordering::SeqCst)
     }
 
@@ -344,7 +344,7 @@ impl Progress {
     }
 
     /// Whether the log may have a change of members by an etcd that is not applied.
-    pub(crate) fn awaits_etcd_change(&self) -> bool {
+    pub fn awaits_etcd_change(&self) -> bool {
         self.log.last_etcd_change.load(Ordering::Acquire) > self.applied()
     }
 
@@ -376,12 +376,12 @@ impl Progress {
     }
 
     /// Records that entries or a heartbeat from a leader were accepted.
-    pub(crate) fn note_leader_contact(&self) {
+    pub fn note_leader_contact(&self) {
         self.contact.accepted_ms.fetch_max(self.millis_since_start(), Ordering::AcqRel);
     }
 
     /// Records the arrival of a message from a leader, unless a later term is known.
-    pub(crate) fn note_heard(&self, vote: &Vote) {
+    pub fn note_heard(&self, vote: &Vote) {
         let term = vote.leader_id.term;
         let mut heard = self.contact.heard.lock();
         if term >= self.voted_term() && heard.is_none_or(|heard| heard.term <= term) {

@@ -14,7 +14,7 @@ use openraft_rt_tokio::TokioRuntime;
 use crate::core::abort::abort;
 
 #[derive(Debug)]
-pub(crate) struct Runtime(TokioRuntime);
+pub struct Runtime(TokioRuntime);
 
 impl AsyncRuntime for Runtime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;

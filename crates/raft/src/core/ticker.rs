@@ -13,7 +13,7 @@ const IDLE_PERIOD: Duration = Duration::from_secs(1);
 
 /// What the tickers of one member share.
 #[derive(Debug)]
-pub(crate) struct Clock {
+pub struct Clock {
     start: Instant,
     changes: AtomicU64,
     changed: Notify,
@@ -37,7 +37,7 @@ impl Clock {
         self.start + elapsed + period - Duration::from_nanos(begun as u64)
     }
 
-    pub(crate) fn ticker(self: &Arc<Self>, period: Duration) -> Ticker {
+    pub fn ticker(self: &Arc<Self>, period: Duration) -> Ticker {
         Ticker { clock: Arc::clone(self), period, changes: 0 }
     }
 }

@@ -15,7 +15,7 @@ use crate::core::runtime::Runtime;
 
 /// openraft's type parameters for this project.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct TypeConfig;
+pub struct TypeConfig;
 
 impl RaftTypeConfig for TypeConfig {
     type D = Commands;
@@ -45,15 +45,15 @@ impl RaftTypeConfig for TypeConfig {
 /// The leader or candidate of a term.
 pub(crate) type LeaderId = leader_id_std::LeaderId<u64, u64>;
 /// A vote in openraft's form.
-pub(crate) type Vote = openraft::Vote<LeaderId>;
+pub type Vote = openraft::Vote<LeaderId>;
 /// The part of the leader's identity that a log id contains: the term.
 pub(crate) type CommittedLeaderId = <LeaderId as openraft::vote::RaftLeaderId>::Committed;
 /// A log entry in openraft's form.
-pub(crate) type Entry = openraft::Entry<CommittedLeaderId, Payload>;
+pub type Entry = openraft::Entry<CommittedLeaderId, Payload>;
 /// openraft's log id. Its first index is 0.
-pub(crate) type RaftLogId = openraft::LogId<CommittedLeaderId>;
+pub type RaftLogId = openraft::LogId<CommittedLeaderId>;
 /// The voters and learners.
-pub(crate) type Membership = openraft::Membership<u64, Peer>;
+pub type Membership = openraft::Membership<u64, Peer>;
 /// A membership with the log id of its entry.
 pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
 /// The last log id and the membership of a snapshot.
@@ -61,11 +61,11 @@ pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Members
 /// A snapshot in openraft's form.
 pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId, Membership, SnapshotHandle>;
 
-/// An error of openraft. The other crates do not know its types.
+/// An error of openraft. The server does not know its types.
 pub(crate) type OpenraftError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The snapshot data type for openraft.
-pub(crate) enum SnapshotHandle {
+pub enum SnapshotHandle {
     /// The local state.
     Own,
     /// A state received from another member, verified and durable, but not yet installed.
@@ -74,11 +74,11 @@ pub(crate) enum SnapshotHandle {
 
 /// openraft's record of a member: how to reach it, and its name for the bootstrap entry.
 #[derive(Debug, Clone, Default, Eq)]
-pub(crate) struct Peer {
+pub struct Peer {
     /// Name from `--initial-cluster`; empty for members that were added later.
-    pub(crate) name: String,
+    pub name: String,
     /// The URLs at which other members reach it.
-    pub(crate) peer_urls: Vec<String>,
+    pub peer_urls: Vec<String>,
 }
 
 /// openraft refuses a change of one voter that also changes a record, and a change in etcd's form drops
@@ -91,7 +91,21 @@ impl PartialEq for Peer {
 
 /// An encoded `kelson.command.Batch`. Memory, log and network use the same bytes.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct Commands(pub(crate) Bytes);
+pub struct Commands(pub Bytes);
+
+impl Commands {
+    /// Whether the batch carries the same entry in etcd's form, as those of a mixed cluster do.
+    pub(crate) fn has_original(&self) -> bool {
+        <Carrier as prost::Message>::decode(self.0.clone()).is_ok_and(|it| it.original.is_some())
+    }
+}
+
+/// The field of a `Batch` that applying skips. Only the migration crate knows its content.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Carrier {
+    #[prost(message, optional, tag = "2")]
+    original: Option<()>,
+}
 
 /// Shows only the size: openraft logs entries, and a command may contain a password hash or a
 /// token.
@@ -109,7 +123,7 @@ impl fmt::Display for Commands {
 
 /// The contents of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Payload {
+pub enum Payload {
     /// Nothing. Each leader begins its term with such an entry.
     Blank,
     /// Client commands.
@@ -163,7 +177,7 @@ impl RaftPayload for Payload {
 }
 
 /// Tells the proposer the result of an entry, by a closure that runs once.
-pub(crate) struct CallbackResponder<T>(Box<dyn FnOnce(T) + Send>);
+pub struct CallbackResponder<T>(Box<dyn FnOnce(T) + Send>);
 
 impl<T> CallbackResponder<T> {
     /// Wraps the closure. It runs on openraft's tasks and must not block.
@@ -180,12 +194,12 @@ impl<T: Send + 'static> Responder<TypeConfig, T> for CallbackResponder<T> {
 
 /// Converts an openraft log id to a storage log id. openraft counts from 0 and uses `None` for no
 /// entry; storage counts from 1, like etcd, and uses index 0 for no entry.
-pub(crate) fn storage_log_id(id: &RaftLogId) -> LogId {
+pub fn storage_log_id(id: &RaftLogId) -> LogId {
     LogId { term: id.leader_id.term, index: id.index + 1 }
 }
 
 /// The inverse of [`storage_log_id`].
-pub(crate) fn raft_log_id(id: LogId) -> Option<RaftLogId> {
+pub fn raft_log_id(id: LogId) -> Option<RaftLogId> {
     let index = id.index.checked_sub(1)?;
     Some(RaftLogId::new_term_index(id.term, index))
 }

@@ -13,7 +13,8 @@ use tonic::Status;
 use crate::core::codec;
 use crate::core::types::{RaftLogId, TypeConfig, Vote, raft_log_id, storage_log_id};
 
-pub(crate) fn encode_vote(vote: &Vote) -> peer::Vote {
+/// A vote as a message.
+pub fn encode_vote(vote: &Vote) -> peer::Vote {
     peer::Vote {
         term: vote.leader_id.term,
         voted_for: vote.leader_id.voted_for,
@@ -21,7 +22,8 @@ pub(crate) fn encode_vote(vote: &Vote) -> peer::Vote {
     }
 }
 
-pub(crate) fn decode_vote(vote: Option<&peer::Vote>) -> Result<Vote, Status> {
+/// The inverse of [`encode_vote`]. A missing vote is an error.
+pub fn decode_vote(vote: Option<&peer::Vote>) -> Result<Vote, Status> {
     let vote = vote.ok_or_else(|| Status::invalid_argument("a ballot is missing"))?;
     Ok(if vote.committed {
         Vote::new_committed(vote.term, vote.voted_for)
@@ -35,11 +37,13 @@ fn encode_raft_log_id(id: Option<&RaftLogId>) -> Option<peer::LogId> {
     id.map(|id| encode_log_id(storage_log_id(id)))
 }
 
-pub(crate) fn encode_log_id(id: LogId) -> peer::LogId {
+/// A log id as a message.
+pub fn encode_log_id(id: LogId) -> peer::LogId {
     peer::LogId { term: id.term, index: id.index }
 }
 
-pub(crate) fn decode_log_id(id: Option<&peer::LogId>) -> LogId {
+/// The inverse of [`encode_log_id`].
+pub fn decode_log_id(id: Option<&peer::LogId>) -> LogId {
     id.map_or(LogId::default(), |id| LogId { term: id.term, index: id.index })
 }
 
@@ -47,9 +51,8 @@ pub(crate) fn decode_raft_log_id(id: Option<&peer::LogId>) -> Option<RaftLogId> 
     raft_log_id(decode_log_id(id))
 }
 
-pub(crate) fn encode_append_request(
-    request: &AppendEntriesRequest<TypeConfig>,
-) -> peer::AppendRequest {
+/// openraft's entries or heartbeat as a message.
+pub fn encode_append_request(request: &AppendEntriesRequest<TypeConfig>) -> peer::AppendRequest {
     let record = |entry| {
         let log::Entry { id, kind, payload } = codec::encode_entry(entry);
         peer::EntryRecord { log_id: Some(encode_log_id(id)), kind: u32::from(kind), payload }
@@ -67,7 +70,7 @@ pub(crate) fn encode_append_request(
 /// # Errors
 /// `InvalidArgument` if an entry is malformed or does not follow the previous one, which openraft
 /// requires.
-pub(crate) fn decode_append_request(
+pub fn decode_append_request(
     request: peer::AppendRequest,
 ) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
     let invalid = |reason: String| Status::invalid_argument(reason);
@@ -92,7 +95,8 @@ pub(crate) fn decode_append_request(
     })
 }
 
-pub(crate) fn encode_append_result(result: &AppendResult<TypeConfig>) -> peer::AppendReply {
+/// A follower's answer to entries or a heartbeat as a message.
+pub fn encode_append_result(result: &AppendResult<TypeConfig>) -> peer::AppendReply {
     use peer::append_reply::Outcome;
     let encode = |id: &RaftLogId| encode_log_id(storage_log_id(id));
     let mut log_samples = Vec::new();
@@ -110,9 +114,8 @@ pub(crate) fn encode_append_result(result: &AppendResult<TypeConfig>) -> peer::A
     peer::AppendReply { outcome: Some(outcome), log_samples }
 }
 
-pub(crate) fn decode_append_reply(
-    reply: &peer::AppendReply,
-) -> Result<AppendResult<TypeConfig>, Status> {
+/// The inverse of [`encode_append_result`].
+pub fn decode_append_reply(reply: &peer::AppendReply) -> Result<AppendResult<TypeConfig>, Status> {
     use peer::append_reply::Outcome;
     match &reply.outcome {
         Some(Outcome::Matched(id)) => Ok(Ok(decode_raft_log_id(Some(id)))),
@@ -132,7 +135,8 @@ pub(crate) fn decode_append_reply(
     }
 }
 
-pub(crate) fn encode_vote_request(
+/// A request for a vote or a pre-vote as a message.
+pub fn encode_vote_request(
     request: &VoteRequest<TypeConfig>,
     is_pre_vote: bool,
 ) -> peer::VoteRequest {
@@ -146,7 +150,7 @@ pub(crate) fn encode_vote_request(
 
 /// `followed` is the member that has the receiver's vote. Neither this wire nor etcd's names the leader
 /// behind a transfer, but it has led the term before the candidate's, and a term has one leader.
-pub(crate) fn decode_vote_request(
+pub fn decode_vote_request(
     request: &peer::VoteRequest,
     followed: u64,
 ) -> Result<VoteRequest<TypeConfig>, Status> {
@@ -159,7 +163,8 @@ pub(crate) fn decode_vote_request(
     Ok(decoded)
 }
 
-pub(crate) fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> peer::VoteReply {
+/// A voter's answer as a message.
+pub fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> peer::VoteReply {
     peer::VoteReply {
         vote: Some(encode_vote(&response.vote)),
         is_granted: response.vote_granted,
@@ -167,9 +172,8 @@ pub(crate) fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> peer:
     }
 }
 
-pub(crate) fn decode_vote_reply(
-    reply: &peer::VoteReply,
-) -> Result<VoteResponse<TypeConfig>, Status> {
+/// The inverse of [`encode_vote_response`].
+pub fn decode_vote_reply(reply: &peer::VoteReply) -> Result<VoteResponse<TypeConfig>, Status> {
     let last_log_id = decode_raft_log_id(reply.last_log_id.as_ref());
     Ok(VoteResponse::new(decode_vote(reply.vote.as_ref())?, last_log_id, reply.is_granted))
 }

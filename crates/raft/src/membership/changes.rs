@@ -5,7 +5,7 @@
 //! log could stall commits. The server, not this module, enforces etcd's rules on when a change is
 //! safe.
 //!
-//! While a member may run etcd, a change is one entry in etcd's form instead (`etcd_changes`). Only a change
+//! While a member may run etcd, a change is one entry in etcd's form instead ([`ChangeRule`]). Only a change
 //! that began before `kelson hand-back` ends in Kelson's form; no member can be exported until then.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,6 @@ use kelson_api::etcdserverpb::Member;
 use kelson_api::peer::change_members_request::Change;
 use kelson_api::peer::{AddMember, ChangeMembersRequest, UpdateMember};
 use kelson_api::{Error, Message};
-use kelson_etcd_files::RaftEntry;
 use kelson_storage::Reader;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -27,12 +26,11 @@ use openraft::{ChangeMembers, RaftState, ServerState};
 use tokio::sync::watch;
 
 use crate::core::config::NodeConfig;
-use crate::core::etcd_entry::conf_change;
 use crate::core::propose_error::ProposeError;
 use crate::core::types::{
     Commands, Membership, Payload, Peer, RaftLogId, TypeConfig, storage_log_id,
 };
-use crate::membership::etcd_changes::EtcdChanges;
+use crate::hooks::ChangeRule;
 use crate::peers::Peers;
 use crate::peers::moved::PeerUrls;
 use crate::requests::read_index::{ConsensusStopped, LeadershipCheck};
@@ -78,12 +76,12 @@ struct ReplicatedLog {
 }
 
 /// Makes the membership changes on the leader.
-pub(crate) struct MembershipChanger {
+pub struct MembershipChanger {
     raft: Raft,
     reader: Reader,
     peers: Peers,
     leadership_check: Arc<LeadershipCheck>,
-    etcd_changes: EtcdChanges,
+    rule: Box<dyn ChangeRule>,
     timeout: Duration,
     max_learners: usize,
     /// Held during a change, so that only one is made at a time.
@@ -96,7 +94,7 @@ impl MembershipChanger {
         reader: Reader,
         peers: Peers,
         leadership_check: Arc<LeadershipCheck>,
-        etcd_changes: EtcdChanges,
+        rule: Box<dyn ChangeRule>,
         config: &NodeConfig,
     ) -> Arc<MembershipChanger> {
         let timeout = config.request_timeout();
@@ -107,7 +105,7 @@ impl MembershipChanger {
             reader,
             peers,
             leadership_check,
-            etcd_changes,
+            rule,
             timeout,
             max_learners,
             change_lock,
@@ -123,8 +121,8 @@ impl MembershipChanger {
         self.serialize(|base| self.make(base, change)).await
     }
 
-    /// Like [`MembershipChanger::change`], for a change that is chosen once the earlier ones are applied.
-    pub(crate) async fn change_chosen(
+    /// Like `change`, for a change that is chosen once the earlier ones are applied.
+    pub async fn change_chosen(
         &self,
         choose: impl FnOnce() -> Option<Change>,
     ) -> Result<(), ProposeError> {
@@ -141,14 +139,18 @@ impl MembershipChanger {
         let planned = self.plan(change.clone());
         let (table_change, raft_change) = planned.map_err(ProposeError::NotProposed)?;
         match base.is_mixed {
-            true => self.write_for_etcd(base.newest, conf_change(change).entry()).await,
+            true => self.write_translated(base.newest, self.rule.translate(change)).await,
             false => self.write(base.newest, raft_change, &table_change).await,
         }
     }
 
-    /// Like [`MembershipChanger::change`], for the entry that an etcd proposes.
-    pub(crate) async fn change_as_proposed(&self, entry: RaftEntry) -> Result<u64, ProposeError> {
-        self.serialize(|base| self.write_for_etcd(base.newest, entry)).await
+    /// Like `change`, for the entry that an etcd proposes. `translate` runs once the
+    /// earlier changes are applied.
+    pub async fn change_as_proposed(
+        &self,
+        translate: impl FnOnce() -> Result<Payload, Error>,
+    ) -> Result<u64, ProposeError> {
+        self.serialize(|base| self.write_translated(base.newest, translate())).await
     }
 
     /// Runs a change when all earlier ones are finished and applied.
@@ -193,13 +195,12 @@ impl MembershipChanger {
     }
 
     /// Writes a change as one entry that etcd can apply.
-    async fn write_for_etcd(
+    async fn write_translated(
         &self,
         newest: Option<RaftLogId>,
-        entry: RaftEntry,
+        translated: Result<Payload, Error>,
     ) -> Result<u64, ProposeError> {
-        let etcd = &self.etcd_changes;
-        let (next, rows) = match etcd.translate(entry).map_err(ProposeError::NotProposed)? {
+        let (next, rows) = match translated.map_err(ProposeError::NotProposed)? {
             Payload::Membership(next, rows) => (next, rows),
             // It changes nothing, but the etcd that has proposed it tells its client why.
             Payload::Commands(rejected) => {
@@ -209,7 +210,7 @@ impl MembershipChanger {
             }
             Payload::Blank => return Err(ProposeError::NotProposed(Error::NotCapable)),
         };
-        etcd.prepare(&next).await.map_err(ProposeError::NotProposed)?;
+        self.rule.prepare(&next).await.map_err(ProposeError::NotProposed)?;
         let members = self.reader.members();
         let leaving = members.iter().find(|row| next.get_node(&row.id).is_none());
         let is_update = |row: &Member| {
@@ -224,7 +225,7 @@ impl MembershipChanger {
             false => RaftChange::AtOnce(next),
         };
         let index = storage_log_id(&self.submit(newest, change, rows).await?).index;
-        leaving.inspect(|row| etcd.take_leave(row.id, index));
+        leaving.inspect(|row| self.rule.take_leave(row.id, index));
         Ok(index)
     }
 

@@ -23,7 +23,7 @@ use crate::storage::log_store::{memberships, run_durably};
 ///
 /// # Errors
 /// The directory contains no member yet, or the log cannot be read or written.
-pub(crate) fn make_sole_member(
+pub fn make_sole_member(
     log: &Log,
     reader: &Reader,
     identity: Identity,

@@ -1,16 +1,11 @@
-//! The members of the cluster and their leader: starts, elections, hand-overs and membership changes.
+//! The members of the cluster and their leader: elections, hand-overs and membership changes.
 
 pub(crate) mod campaign;
 pub(crate) mod changes;
-pub(crate) mod confirm;
 pub(crate) mod disk_stall;
-pub(crate) mod etcd_changes;
-pub(crate) mod etcd_rule;
 pub(crate) mod force_new_cluster;
-pub(crate) mod join;
 pub(crate) mod leader_crash;
 pub(crate) mod leader_host;
-pub(crate) mod leaving;
 pub(crate) mod member_change;
 pub(crate) mod sole_voter;
 pub(crate) mod succession;

@@ -11,9 +11,10 @@ use kelson_api::etcdserverpb::Member;
 use crate::admission::Evidence;
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
+use crate::hooks::PeerAdapter;
 use crate::membership::campaign::Campaign;
-use crate::membership::join::{describe, other_member_urls};
 use crate::peers::Peers;
+use crate::peers::describe::describe_or;
 
 /// The listening time consists of this many waits.
 const STEPS: u32 = 10;
@@ -26,6 +27,7 @@ const STEPS: u32 = 10;
 pub(crate) async fn lead_unless_outdated(
     campaign: &Campaign,
     peers: &Peers,
+    adapter: &dyn PeerAdapter,
     config: &NodeConfig,
     mut rows: Vec<Member>,
 ) -> Result<(), StartError> {
@@ -36,7 +38,7 @@ pub(crate) async fn lead_unless_outdated(
     let learners = learners.await.map_err(StartError::consensus)?;
     rows.retain(|row| row.is_learner && learners.contains(&row.id));
     let mut outdated = peers.fenced();
-    let asking = ask_known_members(peers, config, &rows);
+    let asking = ask_known_members(peers, adapter, config, &rows);
     tokio::select! {
         // The sender lives as long as `peers`.
         _ = outdated.wait_for(|outdated| *outdated) => return Ok(()),
@@ -62,10 +64,16 @@ async fn listen(time: Duration, asking: impl Future<Output = ()>) {
 
 /// Asks all members named in the flags and the members table for their view of the cluster. A
 /// member that has left long ago does not answer, so each one has a time limit.
-async fn ask_known_members(peers: &Peers, config: &NodeConfig, learners: &[Member]) {
-    let urls = other_member_urls(config).into_iter().chain(peers.urls_of_others());
+async fn ask_known_members(
+    peers: &Peers,
+    adapter: &dyn PeerAdapter,
+    config: &NodeConfig,
+    learners: &[Member],
+) {
+    let urls = config.other_member_urls().into_iter().chain(peers.urls_of_others());
     let questions = urls.map(|url| async move {
-        if let Ok(description) = describe(&config.connect, &url).await {
+        let otherwise = adapter.describe(&config.connect, &url);
+        if let Ok(description) = describe_or(&config.connect, &url, otherwise).await {
             // Only a learner counts: a member that has left may belong to the cluster that was lost.
             let is_learner = |id| learners.iter().any(|row| row.id == id);
             let is_promoted = learners.iter().any(|row| row.peer_ur_ls.contains(&url))

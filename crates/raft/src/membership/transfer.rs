@@ -16,17 +16,21 @@ const TRANSFER_RETRY: Duration = Duration::from_millis(30);
 
 /// What a transfer needs.
 #[derive(Clone)]
-pub(crate) struct LeadershipTransfer {
-    pub(crate) raft: Raft,
-    pub(crate) peers: Peers,
+pub struct LeadershipTransfer {
+    /// openraft.
+    pub raft: Raft,
+    /// The other members.
+    pub peers: Peers,
     pub(crate) progress: Arc<Progress>,
-    pub(crate) status: watch::Receiver<Status>,
-    pub(crate) election_timeout: Duration,
+    /// Changes of leader, term and role.
+    pub status: watch::Receiver<Status>,
+    /// How long a transfer may take.
+    pub election_timeout: Duration,
 }
 
 impl LeadershipTransfer {
     /// Waits until `target`, another voter, leads.
-    pub(crate) async fn to(&self, target: u64) -> Result<(), Error> {
+    pub async fn to(&self, target: u64) -> Result<(), Error> {
         // Check first that the target answers: once the transfer has started, this member accepts
         // no entries until another member leads, and the transfer cannot be canceled.
         if self.peers.link(target).describe(self.election_timeout / 2).await.is_none() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::core::config::NodeConfig;
-use crate::offline::takeover::PendingTakeover;
+use crate::hooks::PendingFiles;
 use crate::storage::log_store::WriteBarrier;
 
 /// The result of a member that has ended by itself.
@@ -23,12 +23,12 @@ pub enum Ending {
 /// A member that runs beside the files of an etcd, until its cluster needs it.
 pub(super) struct Waiting {
     pub(super) barrier: Arc<WriteBarrier>,
-    takeover: Mutex<Option<PendingTakeover>>,
+    takeover: Mutex<Option<Box<dyn PendingFiles>>>,
     before_restart: Arc<dyn Fn() + Send + Sync>,
 }
 
 impl Waiting {
-    pub(super) fn new(takeover: PendingTakeover, config: &NodeConfig) -> Self {
+    pub(super) fn new(takeover: Box<dyn PendingFiles>, config: &NodeConfig) -> Self {
         let before_restart = Arc::clone(&config.before_restart);
         Self { barrier: Arc::default(), takeover: Mutex::new(Some(takeover)), before_restart }
     }
@@ -43,7 +43,7 @@ impl Waiting {
 
     pub(super) fn allow_restart(&self) {
         (self.before_restart)();
-        self.takeover.lock().iter().for_each(PendingTakeover::allow);
+        self.takeover.lock().iter().for_each(|files| files.allow());
     }
 
     /// Unlocks etcd's database.

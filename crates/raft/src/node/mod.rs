@@ -4,13 +4,11 @@
 mod disk;
 mod ending;
 mod failover;
-mod heal;
 mod membership;
+pub(crate) mod opened;
 mod parts;
-mod repair;
 mod scheduling;
 mod start;
-mod steps;
 #[cfg(test)]
 mod tests;
 
@@ -25,7 +23,6 @@ use kelson_api::command::AuthInfo;
 use kelson_api::command::command::Op;
 use kelson_api::peer::donor_server::DonorServer;
 use kelson_api::peer::repair_server::RepairServer;
-use kelson_etcd_files::{GivenUp, RollbackWindow};
 use kelson_storage::log::Log;
 use kelson_storage::{DataDir, Identity, Outcome, Reader};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -39,6 +36,7 @@ use tonic::service::Routes;
 pub use self::ending::Ending;
 use self::ending::Waiting;
 pub use self::failover::FailoverState;
+use self::opened::{Hooks, Opened};
 use crate::core::config::NodeConfig;
 use crate::core::connect::PeerConnector;
 use crate::core::error::StartError;
@@ -46,7 +44,7 @@ use crate::core::ids::{LogIndex, MemberId, Term};
 use crate::core::progress::Progress;
 use crate::core::propose_error::ProposeError;
 use crate::core::types::{RaftLogId, storage_log_id};
-use crate::etcd::EtcdPeers;
+use crate::hooks::{PeerAdapter, SecondLog};
 use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
 use crate::membership::succession::Succession;
@@ -57,7 +55,6 @@ use crate::requests::forward::Forwarder;
 use crate::requests::proposer::{Proposer, Urgency};
 use crate::requests::read_index::LeadershipCheck;
 use crate::requests::reads::ReadBarriers;
-use crate::rollback::Rollback;
 use crate::snapshot::Transfers;
 use crate::snapshot::donor::DonorService;
 use crate::snapshot::purge::Retention;
@@ -99,7 +96,7 @@ struct Inner {
     forwarded: Arc<Forwarded>,
     leadership_transfer: LeadershipTransfer,
     succession: Arc<Succession>,
-    etcd_peers: Arc<EtcdPeers>,
+    adapter: Arc<dyn PeerAdapter>,
     transfers: Transfers,
     status: watch::Receiver<Status>,
     stopping: Arc<AtomicBool>,
@@ -111,16 +108,14 @@ struct Inner {
     storage_uuid: [u8; 16],
     /// Only while the data still belong to etcd.
     waiting: Option<Waiting>,
-    /// The rollback window that the member had at its start, and the task that keeps it.
-    rollback: Option<(Arc<Rollback>, JoinHandle<()>)>,
-    /// A window that an earlier run has given up.
-    given_up: Option<GivenUp>,
+    /// The second log that the member had at its start, and the task that keeps it.
+    second_log: Option<(Arc<dyn SecondLog>, JoinHandle<()>)>,
     /// Holds the lock on the data directory. The `consensus_watch` task holds another reference.
     data_dir: Mutex<Option<Arc<DataDir>>>,
 }
 
 impl Node {
-    /// Opens the data directory, or initializes an empty one, and starts the member.
+    /// Starts a member on its open files.
     ///
     /// A member that is the only voter of its cluster has become leader and applied its log when
     /// this returns, unless it must first listen for other members (`NodeConfig::sole_voter_wait`).
@@ -129,14 +124,18 @@ impl Node {
     ///
     /// The member runs until [`Node::shutdown`]. Dropping all handles does not stop it.
     #[inline(never)]
-    pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
+    pub fn start(
+        config: NodeConfig,
+        opened: Opened,
+        hooks: Hooks,
+    ) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
         // The body of an `async fn` would be compiled in each caller's crate, and openraft with it.
         Box::pin(async move {
             let volume =
                 config.simulated.is_none().then(|| kelson_storage::volume_bytes(&config.data_dir));
             let retention = Retention::keeping(config.snapshot_catchup_entries);
             let retention = retention.on_volume(volume.unwrap_or(u64::MAX));
-            Self::start_with(config, retention).await
+            Self::start_with(config, opened, hooks, retention).await
         })
     }
 
@@ -468,19 +467,6 @@ impl Node {
         &self.inner.log
     }
 
-    /// The rollback window, if the member had one at its start.
-    pub fn rollback_window(&self) -> Option<&Arc<RollbackWindow>> {
-        self.inner.rollback.as_ref().map(|(rollback, _)| &rollback.window)
-    }
-
-    /// Why this member has given its window up, in this run or an earlier one. `None` once the cluster has
-    /// ended the windows of all members.
-    pub fn rollback_given_up(&self) -> Option<String> {
-        let inner = &self.inner;
-        let given_up = self.rollback_window().map_or(inner.given_up.clone(), |it| it.given_up())?;
-        (inner.reader.rollback_windows_ended_at() <= given_up.opened_at).then_some(given_up.reason)
-    }
-
     /// Whether any member may run etcd, see [`Node::may_run_etcd`].
     pub fn is_mixed(&self) -> bool {
         self.inner.peers.binaries().is_mixed()
@@ -501,7 +487,7 @@ impl Node {
     /// Answers a request of an etcd for a path that begins with `/raft`. Serve it on the peer listeners
     /// only.
     pub async fn answer_etcd(&self, request: http::Request<Body>) -> http::Response<Body> {
-        self.inner.etcd_peers.answer(request).await
+        self.inner.adapter.clone().answer(request).await
     }
 
     /// Whether this member's disk is so full that it may soon accept no more entries.
@@ -516,17 +502,16 @@ impl Node {
         inner.stopping.store(true, Ordering::SeqCst);
         inner.proposer.close();
         inner.reads.close();
-        inner.etcd_peers.close();
+        inner.adapter.close();
         inner.transfers.incoming.cancel();
         inner.waiting.iter().for_each(|waiting| waiting.barrier.close());
         if let Err(error) = inner.raft.shutdown().await {
             tracing::warn!(%error, "consensus did not stop cleanly");
         }
         close(&inner.store, &inner.log).await;
-        if let Some((rollback, keeping)) = &inner.rollback {
+        if let Some((second_log, keeping)) = &inner.second_log {
             keeping.abort();
-            rollback.record_commit();
-            rollback.window.release();
+            second_log.close();
         }
         let consensus_watch = inner.consensus_watch.lock().take();
         if let Some(Err(error)) = futures::future::OptionFuture::from(consensus_watch).await {

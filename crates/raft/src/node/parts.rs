@@ -1,12 +1,11 @@
 //! Starts the parts of a member in order, each with those before it: the state, consensus, the ways
-//! of requests, changes of members, the members that run etcd, and the housekeeping.
+//! of requests, changes of members, the peer adapter, and the housekeeping.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
-use kelson_etcd_files::GivenUp;
 use kelson_storage::log::Log;
 use kelson_storage::{DataDir, Identity, Reader};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -15,6 +14,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::ending::Waiting;
+use super::opened::{FirstStart, Hooks, OpenedFiles, Parts};
 use super::{Inner, close};
 use crate::core::abort::abort;
 use crate::core::config::NodeConfig;
@@ -22,27 +22,22 @@ use crate::core::error::StartError;
 use crate::core::ids::{MemberId, Term};
 use crate::core::progress::Progress;
 use crate::core::types::Vote;
-use crate::etcd::{EtcdPeers, Local};
+use crate::hooks::PeerAdapter;
 use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
 use crate::membership::disk_stall::DiskStallMonitor;
-use crate::membership::etcd_changes::EtcdChanges;
-use crate::membership::etcd_rule::EtcdRule;
-use crate::membership::join::{self, FirstStart};
 use crate::membership::leader_host::LeaderHost;
 use crate::membership::succession::Succession;
 use crate::membership::transfer::LeadershipTransfer;
-use crate::offline::open::OpenedFiles;
 use crate::peers::moved::Moved;
 use crate::peers::{Directory, Peers};
 use crate::requests::forward::Forwarder;
 use crate::requests::proposer::{Proposer, ProposerLimits, first_request_id};
 use crate::requests::read_index::LeadershipCheck;
 use crate::requests::reads::ReadBarriers;
-use crate::rollback::Rollback;
 use crate::snapshot::Transfers;
 use crate::snapshot::purge::{self, Retention};
-use crate::storage::log_store::LogStore;
+use crate::storage::log_store::{self, LogStore};
 use crate::storage::state_machine::{Raft, SharedStore, StateMachine};
 use crate::storage::status::{self, Status, StatusTiming};
 use crate::storage::waiters::Waiters;
@@ -55,18 +50,17 @@ use crate::transport::pipeline::Pipeline;
 pub(super) async fn start(
     files: OpenedFiles,
     config: &NodeConfig,
-    openraft_config: openraft::Config,
     retention: Retention,
     first_start: Option<FirstStart>,
-    waiting: Option<Waiting>,
-    rollback: Option<Arc<Rollback>>,
+    mut hooks: Hooks,
 ) -> Result<Inner, StartError> {
-    let base = Base::new(files, config, first_start);
-    let consensus =
-        base.start_consensus(openraft_config, waiting.as_ref(), rollback.clone()).await?;
+    let openraft_config = config.openraft_config()?;
+    let waiting = hooks.pending_files.take().map(|files| Waiting::new(files, config));
+    let base = Base::new(files, config, first_start, hooks);
+    let consensus = base.start_consensus(openraft_config, waiting.as_ref()).await?;
     let requests = base.start_requests(&consensus);
     let (membership_changer, leadership_transfer) = base.start_changes(&consensus, &requests);
-    let etcd_peers = base.start_etcd_peers(&consensus, &requests, &membership_changer);
+    let adapter = base.start_adapter(&consensus, &requests, &membership_changer);
     base.start_housekeeping(&consensus, &membership_changer, retention);
     let succession = Succession::new(leadership_transfer.clone(), requests.proposer.clone());
     tokio::spawn(succession.clone().run().boxed());
@@ -101,15 +95,14 @@ pub(super) async fn start(
         campaign: consensus.campaign,
         heartbeats: consensus.heartbeats,
         leadership_transfer,
-        etcd_peers,
+        adapter,
         election_timeout: config.election_timeout,
         timeout: config.request_timeout(),
         identity: base.identity,
         member_id: base.identity.member_id,
         storage_uuid: base.data_dir.storage_uuid(),
         waiting,
-        rollback: rollback.map(|it| (Arc::clone(&it), tokio::spawn(it.keep().boxed()))),
-        given_up: GivenUp::read(base.data_dir.member_dir()),
+        second_log: base.hooks.second_log.map(|it| (Arc::clone(&it), tokio::spawn(it.keep()))),
         data_dir: Mutex::new(Some(base.data_dir)),
     })
 }
@@ -117,6 +110,7 @@ pub(super) async fn start(
 /// What a member has before consensus runs.
 struct Base<'a> {
     config: &'a NodeConfig,
+    hooks: Hooks,
     identity: Identity,
     data_dir: Arc<DataDir>,
     log: Log,
@@ -148,7 +142,12 @@ struct Requests {
 }
 
 impl<'a> Base<'a> {
-    fn new(files: OpenedFiles, config: &'a NodeConfig, first_start: Option<FirstStart>) -> Self {
+    fn new(
+        files: OpenedFiles,
+        config: &'a NodeConfig,
+        first_start: Option<FirstStart>,
+        hooks: Hooks,
+    ) -> Self {
         let OpenedFiles { log, vote, store, reader, identity, .. } = files;
         let own = MemberId(identity.member_id);
         let term = Term(vote.leader_id.term);
@@ -165,7 +164,7 @@ impl<'a> Base<'a> {
         let directory = Directory {
             uuid: data_dir.storage_uuid(),
             began_empty: files.began_empty,
-            was_empty_at_start: join::is_empty(&log, &reader),
+            was_empty_at_start: log_store::is_empty(&log, &reader),
             data_dir: Arc::downgrade(&data_dir),
         };
         let peers = Peers::new(
@@ -189,6 +188,7 @@ impl<'a> Base<'a> {
         let waiters = Arc::default();
         Self {
             config,
+            hooks,
             identity,
             data_dir,
             log,
@@ -206,14 +206,13 @@ impl<'a> Base<'a> {
         &self,
         openraft_config: openraft::Config,
         waiting: Option<&Waiting>,
-        rollback: Option<Arc<Rollback>>,
     ) -> Result<Consensus, StartError> {
         let Self { config, log, progress, .. } = self;
         let hook = config.simulated.as_ref().map(|simulated| simulated.completion_hook.clone());
         let barrier = waiting.map(|waiting| Arc::clone(&waiting.barrier));
         let mut log_store =
             LogStore::new(log.clone(), Some(self.vote), progress.clone(), hook, barrier);
-        log_store.rollback = rollback;
+        log_store.second_log = self.hooks.second_log.clone();
         let network = self.network();
         let state_machine = self.state_machine(&log_store);
         let vote_requests = Arc::clone(&network.vote_requests);
@@ -245,12 +244,8 @@ impl<'a> Base<'a> {
     }
 
     fn network(&self) -> Network {
-        let rule = EtcdRule {
-            own: self.identity.member_id,
-            log: self.log.clone(),
-            peers: self.peers.clone(),
-            consents: Arc::default(),
-        };
+        let own = self.identity.member_id;
+        let rule = (self.hooks.quorum_rule)(own, self.log.clone(), self.peers.clone());
         Network {
             rule,
             peers: self.peers.clone(),
@@ -307,16 +302,24 @@ impl<'a> Base<'a> {
         let limits = ProposerLimits { max_request_bytes: config.max_request_bytes, timeout };
         let waiters = self.waiters.clone();
         let log = self.log.clone();
-        let proposer = Proposer::new(own, limits, waiters, progress.clone(), log, status.clone());
+        let proposer = Proposer::new(
+            own,
+            limits,
+            self.hooks.entry_of,
+            waiters,
+            progress.clone(),
+            log,
+            status.clone(),
+        );
         let forwarder = Forwarder::new(peers.clone(), first_request_id(), timeout);
         let leadership_check =
             LeadershipCheck::new(own, progress.clone(), peers.clone(), config.election_timeout);
         let reads =
             ReadBarriers::new(progress.clone(), leadership_check.clone(), status.clone(), timeout);
         let binaries = peers.binaries().clone();
-        tokio::spawn(
-            proposer.clone().run(raft.clone(), binaries, forwarder.clone(), reads.clone()).boxed(),
-        );
+        let proposing =
+            proposer.clone().run(raft.clone(), binaries, forwarder.clone(), reads.clone());
+        tokio::spawn(proposing.boxed());
         tokio::spawn(proposer.clone().expire().boxed());
         tokio::spawn(reads.clone().run(raft.clone(), forwarder.clone()).boxed());
         Requests { proposer, forwarder, leadership_check, reads }
@@ -335,32 +338,26 @@ impl<'a> Base<'a> {
             status: status.clone(),
             election_timeout: config.election_timeout,
         };
-        let etcd_changes = EtcdChanges {
-            raft: raft.clone(),
-            log: self.log.clone(),
-            reader: reader.clone(),
-            peers: peers.clone(),
-            transfer: transfer.clone(),
-            max_learners: config.max_learners,
-        };
+        let rule =
+            (self.hooks.change_rule)(transfer.clone(), self.log.clone(), config.max_learners);
         let changer = MembershipChanger::new(
             raft.clone(),
             reader.clone(),
             peers.clone(),
             leadership_check.clone(),
-            etcd_changes,
+            rule,
             config,
         );
         (changer, transfer)
     }
 
-    fn start_etcd_peers(
+    fn start_adapter(
         &self,
         consensus: &Consensus,
         requests: &Requests,
         membership_changer: &Arc<MembershipChanger>,
-    ) -> Arc<EtcdPeers> {
-        EtcdPeers::start(Local {
+    ) -> Arc<dyn PeerAdapter> {
+        (self.hooks.peer_adapter)(Parts {
             identity: self.identity,
             peer_urls: self.config.advertise_peer_urls.clone(),
             raft: consensus.raft.clone(),
@@ -379,9 +376,6 @@ impl<'a> Base<'a> {
             request_timeout: self.config.request_timeout(),
             max_learners: self.config.max_learners,
             is_simulated: self.config.simulated.is_some(),
-            followed: AtomicU64::new(0),
-            next_context: AtomicU64::new(first_request_id()),
-            is_closed: watch::Sender::new(false),
         })
     }
 

@@ -4,39 +4,45 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kelson_storage::Reader;
+use kelson_storage::log::LogOptions;
 use openraft::ServerState;
 
 use super::ending::Waiting;
-use super::steps::{self, Opened};
+use super::opened::{Hooks, Opened};
 use super::{Inner, Node, parts};
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
 use crate::core::types::Peer;
 use crate::membership::sole_voter;
+use crate::requests::proposer::BYTES_IN_FLIGHT;
 use crate::requests::read_index;
 use crate::snapshot::purge::Retention;
 
 impl Node {
+    /// Checks the settings that consensus cannot run with. Call it before any file is opened.
+    ///
+    /// # Errors
+    /// `Settings`, `RequestsTooLarge`.
+    pub fn check_settings(config: &NodeConfig) -> Result<(), StartError> {
+        config.openraft_config()?;
+        let log = LogOptions {
+            segment_bytes: config.log_segment_bytes,
+            longest_segment_bytes: u64::MAX,
+            ..LogOptions::new(&config.data_dir, [0; 16])
+        };
+        let limit = BYTES_IN_FLIGHT.min(log.payload_bytes_max() / 2);
+        let asked = config.max_request_bytes;
+        if asked > limit { Err(StartError::RequestsTooLarge { asked, limit }) } else { Ok(()) }
+    }
+
     pub(super) async fn start_with(
         config: NodeConfig,
+        Opened { files, first_start, is_forced }: Opened,
+        hooks: Hooks,
         retention: Retention,
     ) -> Result<(Node, Reader), StartError> {
-        let openraft_config = config.openraft_config()?;
-        let opened = steps::open(&config).await;
-        config.standby.send_replace(None);
-        let Opened { files, first_start, is_forced, takeover, rollback } = opened?;
         let reader = files.reader.clone();
-        let waiting = takeover.map(|takeover| Waiting::new(takeover, &config));
-        let inner = parts::start(
-            files,
-            &config,
-            openraft_config,
-            retention,
-            first_start,
-            waiting,
-            rollback,
-        )
-        .await?;
+        let inner = parts::start(files, &config, retention, first_start, hooks).await?;
         let node = Node { inner: Arc::new(inner) };
         let resumed = tokio::select! {
             biased;
@@ -84,11 +90,13 @@ impl Inner {
         if must_listen && !config.sole_voter_wait.is_zero() {
             let campaign = self.campaign.clone();
             let peers = self.peers.clone();
+            let adapter = self.adapter.clone();
             let config = config.clone();
             let rows = self.reader.members();
             tokio::spawn(async move {
                 if let Err(error) =
-                    sole_voter::lead_unless_outdated(&campaign, &peers, &config, rows).await
+                    sole_voter::lead_unless_outdated(&campaign, &peers, &*adapter, &config, rows)
+                        .await
                 {
                     tracing::warn!(%error, "the only voter cannot lead");
                 }

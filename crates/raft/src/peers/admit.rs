@@ -64,7 +64,7 @@ impl Peers {
     }
 
     /// Whether this member has nothing from any leader.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.inner.directory.was_empty_at_start && self.inner.progress.applied() == 0
     }
 
@@ -148,14 +148,14 @@ impl Peers {
 
     /// Whether this cluster was founded or restored by Kelson, and has seen no etcd serve. An etcd that calls
     /// may then belong to the cluster before it.
-    pub(crate) fn doubts_etcd(&self) -> bool {
+    pub fn doubts_etcd(&self) -> bool {
         let reader = &self.inner.reader;
         incarnation_of(reader, self.inner.directory.began_empty).is_some()
             && !reader.etcd_members().into_iter().any(|id| reader.has_served(id))
     }
 
     /// The same as `admit_request` for an etcd, which tells who has `served` only if it is asked.
-    pub(crate) fn admit_etcd(
+    pub fn admit_etcd(
         &self,
         id: u64,
         is_doubted: bool,
@@ -186,7 +186,7 @@ impl Peers {
     }
 
     /// Checks the vote of a leader and ids from its log before openraft sees them, which would panic.
-    pub(crate) fn admit_leader(
+    pub fn admit_leader(
         &self,
         vote: &Vote,
         mut ids: impl Iterator<Item = LogId>,
@@ -207,7 +207,7 @@ impl Peers {
     }
 
     /// Fences this member, which lacks an entry that it has acknowledged to this leader.
-    pub(crate) fn admit_loss(&self, leader: u64, index: u64) -> Result<(), Status> {
+    pub fn admit_loss(&self, leader: u64, index: u64) -> Result<(), Status> {
         tracing::error!(
             "{}",
             lost_log_text(MemberId(self.inner.identity.member_id), LogIndex(index))
@@ -216,7 +216,7 @@ impl Peers {
     }
 
     /// Takes the word of member `from` that this one was removed.
-    pub(crate) fn note_removal(&self, from: Option<u64>, metadata: &MetadataMap) {
+    pub fn note_removal(&self, from: Option<u64>, metadata: &MetadataMap) {
         let record = from.map_or(Record::Served, |id| self.named_data_dir(id, metadata).record());
         let progress = &self.inner.progress;
         let epoch =

@@ -19,7 +19,7 @@ use crate::peers::route::AdapterRoutes;
 use crate::peers::{MESSAGE_MAX, PeerChannel};
 
 /// The connections to one member.
-pub(crate) struct Link {
+pub struct Link {
     pub(crate) id: u64,
     /// For log entries and forwarded commands.
     bulk: PeerChannel,
@@ -102,8 +102,10 @@ impl MatchIndex {
 
 /// The direction of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Direction {
+pub enum Direction {
+    /// To the other member.
     Outgoing,
+    /// From the other member.
     Incoming,
 }
 
@@ -143,20 +145,20 @@ impl Link {
     }
 
     /// Whether calls go to a member that runs etcd.
-    pub(crate) fn is_etcd(&self) -> bool {
+    pub fn is_etcd(&self) -> bool {
         self.adapter.read().is_some()
     }
 
     /// Sets the services that get all further calls instead of the network.
-    pub(crate) fn set_adapter(&self, routes: Option<Routes>) {
+    pub fn set_adapter(&self, routes: Option<Routes>) {
         *self.adapter.write() = routes;
     }
 
-    pub(crate) fn bulk(&self) -> PeerClient<PeerChannel> {
+    pub fn bulk(&self) -> PeerClient<PeerChannel> {
         client_on(&self.bulk)
     }
 
-    pub(crate) fn control(&self) -> PeerClient<PeerChannel> {
+    pub fn control(&self) -> PeerClient<PeerChannel> {
         client_on(&self.control)
     }
 
@@ -166,7 +168,7 @@ impl Link {
     }
 
     /// Asks the member for its view of the cluster; `None` if it does not answer within this time.
-    pub(crate) async fn describe(&self, within: Duration) -> Option<DescribeReply> {
+    pub async fn describe(&self, within: Duration) -> Option<DescribeReply> {
         let mut client = self.control();
         let answer = tokio::time::timeout(within, client.describe(DescribeRequest {})).await;
         answer.ok()?.ok().map(Response::into_inner)

@@ -7,6 +7,7 @@
 
 pub(crate) mod admit;
 pub(crate) mod credentials;
+pub(crate) mod describe;
 pub(crate) mod link;
 pub(crate) mod moved;
 pub(crate) mod route;
@@ -56,7 +57,7 @@ const STREAM_WINDOW: u32 = 8 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Maximum size of a message between members. Batches of entries are cut at 1 MiB, but one entry
 /// may be as large as the largest request.
-pub(crate) const MESSAGE_MAX: usize = 1 << 30;
+pub const MESSAGE_MAX: usize = 1 << 30;
 
 /// A channel to another member that adds this member's credentials to each call.
 pub type PeerChannel = InterceptedService<Route, Credentials>;
@@ -73,7 +74,7 @@ pub(crate) struct Directory {
 
 /// All other members. Clones share the connections.
 #[derive(Clone)]
-pub(crate) struct Peers {
+pub struct Peers {
     inner: Arc<Inner>,
 }
 
@@ -132,7 +133,7 @@ impl Peers {
     }
 
     /// Which members may run etcd.
-    pub(crate) fn binaries(&self) -> &Binaries {
+    pub fn binaries(&self) -> &Binaries {
         &self.inner.binaries
     }
 
@@ -141,7 +142,7 @@ impl Peers {
     }
 
     /// True once this member knows that it was removed from the cluster.
-    pub(crate) fn removed(&self) -> &watch::Sender<bool> {
+    pub fn removed(&self) -> &watch::Sender<bool> {
         &self.inner.removed
     }
 
@@ -171,7 +172,7 @@ impl Peers {
     }
 
     /// The peer URLs that `kelson readdress` has set, until the log has newer ones.
-    pub(crate) fn moved(&self) -> &Moved {
+    pub fn moved(&self) -> &Moved {
         &self.inner.moved
     }
 
@@ -193,7 +194,7 @@ impl Peers {
     }
 
     /// Records the peer URLs that a member states, unless it is known.
-    pub(crate) fn record_first_urls(&self, id: u64, urls: Vec<String>) {
+    pub fn record_first_urls(&self, id: u64, urls: Vec<String>) {
         self.inner.recorded_urls.lock().entry(id).or_insert(urls);
     }
 
@@ -206,12 +207,12 @@ impl Peers {
     }
 
     /// Opens a byte stream to a member. Returns its URL, too.
-    pub(crate) async fn connect(&self, id: u64) -> io::Result<(Box<dyn PeerIo>, String)> {
+    pub async fn connect(&self, id: u64) -> io::Result<(Box<dyn PeerIo>, String)> {
         self.inner.connect(id).await
     }
 
     /// The link to a member, if an etcd runs there.
-    pub(crate) fn link_to_etcd(&self, id: u64) -> Option<Arc<Link>> {
+    pub fn link_to_etcd(&self, id: u64) -> Option<Arc<Link>> {
         self.inner.links.lock().get(&id).filter(|link| link.is_etcd()).cloned()
     }
 
@@ -221,7 +222,7 @@ impl Peers {
     }
 
     /// The connections to a member. They are opened by the first call.
-    pub(crate) fn link(&self, id: u64) -> Arc<Link> {
+    pub fn link(&self, id: u64) -> Arc<Link> {
         let mut links = self.inner.links.lock();
         links.entry(id).or_insert_with(|| Arc::new(self.inner.clone().open_link(id))).clone()
     }
@@ -232,7 +233,7 @@ impl Peers {
     }
 
     /// Since when a member has answered every call.
-    pub(crate) fn active_since(&self, id: u64) -> Option<Instant> {
+    pub fn active_since(&self, id: u64) -> Option<Instant> {
         let link = self.inner.links.lock().get(&id).cloned();
         link.and_then(|link| link.active_since())
     }
@@ -243,7 +244,8 @@ impl Peers {
         links.iter().map(|(id, link)| (*id, link.take_counters())).collect()
     }
 
-    pub(crate) fn channel(&self, id: u64) -> PeerChannel {
+    /// A channel to a member. It connects on the first call.
+    pub fn channel(&self, id: u64) -> PeerChannel {
         self.link(id).control_channel()
     }
 
@@ -318,7 +320,7 @@ impl Peers {
 
     /// Refuses a leader or a candidate of an earlier epoch. It must not learn the term of this one, or
     /// it could be elected in a higher one.
-    pub(crate) fn check_term(&self, from: u64, term: u64) -> Result<(), Status> {
+    pub fn check_term(&self, from: u64, term: u64) -> Result<(), Status> {
         self.check_epoch(from, epoch_of(term))
     }
 
@@ -334,7 +336,7 @@ impl Peers {
 
     /// Checks a member's reply: its data directory must be the same as before, and its log must
     /// not have lost acknowledged entries.
-    pub(crate) fn check_reply<T>(
+    pub fn check_reply<T>(
         &self,
         link: &Link,
         reply: Result<Response<T>, Status>,

@@ -14,41 +14,41 @@ use parking_lot::Mutex;
 
 /// etcd refuses a URL that another member has. If members have exchanged theirs, one of them has this one
 /// for a moment.
-pub(crate) const PARKED: &str = "http://127.0.0.1:0";
+pub const PARKED: &str = "http://127.0.0.1:0";
 
 /// The peer URLs of each member.
-pub(crate) type PeerUrls = BTreeMap<u64, Vec<String>>;
+pub type PeerUrls = BTreeMap<u64, Vec<String>>;
 
-pub(crate) struct Moved {
+pub struct Moved {
     pub(crate) addresses: Mutex<Option<Addresses>>,
     /// Weak, because it holds the lock of the directory.
     pub(crate) data_dir: Weak<DataDir>,
     pub(crate) reader: Reader,
     /// This member has asked an etcd to write its new URLs, before it knew the rest of the log.
-    pub(crate) has_asked: AtomicBool,
+    pub has_asked: AtomicBool,
 }
 
 impl Moved {
     /// The addresses, as long as they count.
-    pub(crate) fn peer_urls(&self) -> Option<PeerUrls> {
+    pub fn peer_urls(&self) -> Option<PeerUrls> {
         let addresses = self.addresses.lock().clone()?;
         counting(addresses, &self.reader)
     }
 
     /// The members of the state, and addresses that are at least as new. The addresses take an update
     /// before the state does; older ones would undo it.
-    pub(crate) fn beside_rows(&self) -> Option<(Vec<Member>, PeerUrls)> {
+    pub fn beside_rows(&self) -> Option<(Vec<Member>, PeerUrls)> {
         let rows = self.reader.members();
         Some((rows, self.peer_urls()?))
     }
 
     /// Whether `kelson readdress` was ever used on this member.
-    pub(crate) fn has_addresses(&self) -> bool {
+    pub fn has_addresses(&self) -> bool {
         self.addresses.lock().is_some()
     }
 
     /// Whether the state has other addresses than those that count.
-    pub(crate) fn is_under_way(&self) -> bool {
+    pub fn is_under_way(&self) -> bool {
         self.beside_rows().is_some_and(|(rows, urls)| unwritten(&rows, &urls).next().is_some())
     }
 
@@ -110,7 +110,7 @@ impl Moved {
 }
 
 /// The addresses that count for a state.
-pub(crate) fn counting(addresses: Addresses, reader: &Reader) -> Option<PeerUrls> {
+pub fn counting(addresses: Addresses, reader: &Reader) -> Option<PeerUrls> {
     if addresses.count_after(reader.membership().map(|(id, _)| id)) {
         return Some(addresses.peer_urls);
     }
@@ -135,7 +135,7 @@ fn take_updates(peer_urls: &mut PeerUrls, before: &[Member], after: &[Member]) {
 }
 
 /// The members whose rows have other URLs, each with the right ones.
-pub(crate) fn unwritten<'a>(
+pub fn unwritten<'a>(
     rows: &'a [Member],
     peer_urls: &'a PeerUrls,
 ) -> impl Iterator<Item = (u64, &'a [String])> {

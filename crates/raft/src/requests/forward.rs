@@ -33,16 +33,16 @@ pub(crate) const FINAL: &str = "kelson-final";
 
 /// The condition under which a batch may enter the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Binding {
+pub struct Binding {
     /// Only in this term.
-    pub(crate) term: Term,
+    pub term: Term,
     /// Only if the leader can tell that no other copy has entered it (`repeats`).
-    pub(crate) is_repeat: bool,
+    pub is_repeat: bool,
 }
 
 /// No protobuf message begins with 0 or 1. So a version that does not know the condition refuses the
 /// batch, where it would ignore an unknown field.
-pub(crate) fn bind(Binding { term, is_repeat }: Binding, batch: &[u8]) -> Bytes {
+pub fn bind(Binding { term, is_repeat }: Binding, batch: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(9 + batch.len());
     bytes.extend([u8::from(is_repeat)].into_iter().chain(term.0.to_be_bytes()));
     bytes.extend_from_slice(batch);
@@ -96,7 +96,7 @@ const NO_OUTCOME: ProposeError = ProposeError::Unknown(Error::TimeoutLeaderFailu
 
 /// Calls to the leader. Clones share the connections.
 #[derive(Clone)]
-pub(crate) struct Forwarder {
+pub struct Forwarder {
     peers: Peers,
     /// The last term whose leader has refused a bound batch.
     unbound_term: Arc<AtomicU64>,
@@ -117,7 +117,7 @@ impl Forwarder {
     }
 
     /// The number for a batch, if the leader of this term may take one from [`bind`].
-    pub(crate) fn number_for(&self, leader: u64, Term(term): Term) -> Option<Unsettled> {
+    pub fn number_for(&self, leader: u64, Term(term): Term) -> Option<Unsettled> {
         let may_bind =
             self.unbound_term.load(Relaxed) != term && self.peers.link_to_etcd(leader).is_none();
         may_bind.then(|| self.numbering.next())
@@ -129,7 +129,7 @@ impl Forwarder {
     /// # Errors
     /// `NotProposed` with `NotLeader`: no copy has entered the log or will, so send it to the next leader.
     /// With `NotCapable`: this leader takes no repeats, and an earlier copy may be in its log.
-    pub(crate) async fn forward_batch(
+    pub async fn forward_batch(
         &self,
         leader: u64,
         batch: Bytes,

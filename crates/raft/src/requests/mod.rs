@@ -1,6 +1,5 @@
 //! Passes writes and linearizable reads to the leader.
 
-pub(crate) mod for_etcd;
 pub(crate) mod forward;
 pub(crate) mod group_commit;
 pub(crate) mod proposer;

@@ -30,10 +30,10 @@ use crate::storage::state_machine::Raft;
 
 /// Consensus has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ConsensusStopped;
+pub struct ConsensusStopped;
 
 /// The rounds in which this member, as leader, confirms its leadership.
-pub(crate) struct LeadershipCheck {
+pub struct LeadershipCheck {
     member_id: u64,
     progress: Arc<Progress>,
     peers: Peers,
@@ -136,7 +136,7 @@ impl LeadershipCheck {
     /// call. `None` = this member does not lead, or no quorum confirmed it within the election
     /// timeout. `confirmed_by` is a member that has just reported no vote above this leader's term,
     /// so it need not be asked. Cancel safe.
-    pub(crate) async fn read_index(
+    pub async fn read_index(
         self: &Arc<Self>,
         raft: &Raft,
         confirmed_by: Option<u64>,

@@ -21,7 +21,7 @@ const PROCESSES_MAX: usize = 1 << 16;
 const BATCHES_MAX: usize = 1 << 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct BatchNumber {
+pub struct BatchNumber {
     /// Random. A late call of a process that has ended must not meet the numbers of its successor.
     process: u64,
     number: u64,
@@ -49,7 +49,7 @@ pub(crate) struct Numbering {
 }
 
 /// The number of one batch, which may be sent until this is dropped.
-pub(crate) struct Unsettled {
+pub struct Unsettled {
     numbering: Arc<Numbering>,
     number: u64,
 }
@@ -68,7 +68,8 @@ impl Numbering {
 }
 
 impl Unsettled {
-    pub(crate) fn number(&self) -> BatchNumber {
+    /// The number that the batch is sent with.
+    pub fn number(&self) -> BatchNumber {
         let lowest = self.numbering.numbers.lock().1.first().copied();
         let lowest = lowest.expect("this batch is unsettled");
         BatchNumber { process: self.numbering.process, number: self.number, lowest }

@@ -11,19 +11,19 @@ use crate::core::types::Vote;
 
 /// The incoming transfers. Clones share them.
 #[derive(Clone)]
-pub(crate) struct IncomingSnapshots {
+pub struct IncomingSnapshots {
     /// The vote of the leader that sent the newest transfer, and the number of transfers so far.
     newest: watch::Sender<(Option<Vote>, u64)>,
     slot: Arc<Mutex<()>>,
 }
 
 /// The slot for an incoming transfer. No other transfer begins until this is dropped.
-pub(crate) struct IncomingSlot {
+pub struct IncomingSlot {
     _held: OwnedMutexGuard<()>,
 }
 
 /// One incoming transfer.
-pub(crate) struct IncomingSnapshot {
+pub struct IncomingSnapshot {
     number: u64,
     newest: watch::Receiver<(Option<Vote>, u64)>,
 }
@@ -46,10 +46,7 @@ impl IncomingSnapshots {
     ///
     /// # Cancel safety
     /// Safe. The previous transfer is canceled in any case.
-    pub(crate) async fn begin(
-        &self,
-        leader: Vote,
-    ) -> Result<(IncomingSnapshot, IncomingSlot), Status> {
+    pub async fn begin(&self, leader: Vote) -> Result<(IncomingSnapshot, IncomingSlot), Status> {
         let mut newest = self.newest.subscribe();
         let mut number = None;
         self.newest.send_if_modified(|(known, count)| {
@@ -79,7 +76,7 @@ impl IncomingSnapshot {
     ///
     /// # Cancel safety
     /// Safe.
-    pub(crate) async fn canceled(&mut self) -> Status {
+    pub async fn canceled(&mut self) -> Status {
         let number = self.number;
         // The sender lives as long as the member. If it is gone, end this transfer too.
         drop(self.newest.wait_for(|(_, newest)| *newest != number).await);

@@ -31,17 +31,18 @@ use receive::Reception;
 pub(crate) use catch_up::catch_up;
 #[cfg(test)]
 pub(crate) use outgoing::header;
-pub(crate) use receive::{install, receive};
+pub use receive::install;
+pub(crate) use receive::receive;
 pub(crate) use send::send;
 
 /// Maximum number of snapshots sent at a time. They compete with clients for disk and network.
 const CONCURRENT_SENDS: usize = 2;
 /// Both sides give up after this time without a chunk.
-pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+pub const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Snapshot transfers from and to this member. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Transfers {
+pub struct Transfers {
     reader: Reader,
     log: Log,
     send_slots: Arc<Semaphore>,
@@ -51,14 +52,15 @@ pub(crate) struct Transfers {
     next_id: Arc<AtomicU64>,
     /// The last index of which a purge was requested.
     purge_target: Arc<AtomicU64>,
-    pub(crate) incoming: IncomingSnapshots,
+    /// The snapshot that is being received.
+    pub incoming: IncomingSnapshots,
     /// The newest incoming transfer that its sender can continue.
     resumable: Arc<Mutex<Option<Reception>>>,
     is_simulated: bool,
 }
 
 /// Keeps the log after the index of one transfer until it is dropped.
-pub(crate) struct KeptLog {
+pub struct KeptLog {
     transfers: Transfers,
     id: u64,
 }
@@ -101,7 +103,8 @@ impl Transfers {
         all.await.expect("the semaphore is never closed")
     }
 
-    pub(crate) fn keep_log_after(&self, index: u64) -> KeptLog {
+    /// Keeps the entries after `index` from being purged, until the result is dropped.
+    pub fn keep_log_after(&self, index: u64) -> KeptLog {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         self.outgoing.lock().insert(id, index);
         KeptLog { transfers: self.clone(), id }
@@ -109,15 +112,17 @@ impl Transfers {
 }
 
 /// Updates the counters of the link when a transfer begins and when it ends in any way.
-pub(crate) struct CountedTransfer<'a> {
+pub struct CountedTransfer<'a> {
     link: &'a Link,
     direction: Direction,
     begun: Instant,
-    pub(crate) is_done: bool,
+    /// Whether the transfer has succeeded.
+    pub is_done: bool,
 }
 
 impl<'a> CountedTransfer<'a> {
-    pub(crate) fn begin(link: &'a Link, direction: Direction) -> Self {
+    /// Counts a transfer over `link` as running, until the result is dropped.
+    pub fn begin(link: &'a Link, direction: Direction) -> Self {
         link.note_snapshot_started(direction);
         CountedTransfer { link, direction, begun: Instant::now(), is_done: false }
     }

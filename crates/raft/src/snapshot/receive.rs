@@ -212,7 +212,7 @@ fn with_room_needed(status: Status, lacking: u64) -> Status {
 const DURABLE_POLL: Duration = Duration::from_millis(5);
 
 /// Has openraft install a state from the leader with `vote`. Returns the vote of this member.
-pub(crate) async fn install(
+pub async fn install(
     raft: &Raft,
     transfers: &Transfers,
     vote: Vote,

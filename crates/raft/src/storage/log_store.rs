@@ -19,25 +19,21 @@ use tokio::sync::{oneshot, watch};
 use crate::core::codec;
 use crate::core::config::CompletionHook;
 use crate::core::error::StartError;
-use crate::core::etcd_entry::original_in;
 use crate::core::progress::Progress;
 use crate::core::types::{
     Commands, Entry, Membership, Payload, RaftLogId, TypeConfig, Vote, raft_log_id, storage_log_id,
 };
-use crate::rollback::Rollback;
+use crate::hooks::SecondLog;
 
 /// Maximum bytes of entries read for one message to a peer or one step of applying.
-pub(crate) const READ_CHUNK_BYTES: usize = 1024 * 1024;
+pub const READ_CHUNK_BYTES: usize = 1024 * 1024;
 
 /// The memberships known before the log is applied, each with its log id: the one in the state,
 /// followed by those in later log entries. Blocks while it reads.
 ///
 /// # Errors
 /// The log cannot be read or contains invalid data.
-pub(crate) fn memberships(
-    log: &Log,
-    reader: &Reader,
-) -> Result<Vec<(LogId, Membership)>, StartError> {
+pub fn memberships(log: &Log, reader: &Reader) -> Result<Vec<(LogId, Membership)>, StartError> {
     // First, so that a change that is applied meanwhile is found twice rather than not at all.
     let applied = reader.applied().index;
     let mut found = Vec::new();
@@ -50,7 +46,7 @@ pub(crate) fn memberships(
 }
 
 /// The entries from index `from` on that have a membership. Blocks while it reads.
-pub(crate) fn membership_entries(
+pub fn membership_entries(
     log: &Log,
     from: u64,
 ) -> Result<Vec<(LogId, Membership, Commands)>, StartError> {
@@ -75,22 +71,27 @@ pub(crate) fn membership_entries(
 
 /// The last index that is known or that the log proves to be committed: etcd proposes a change of
 /// members only when the one before it is committed. Blocks while it reads.
-pub(crate) fn implied_commit(log: &Log, known: u64) -> Result<u64, StartError> {
+pub fn implied_commit(log: &Log, known: u64) -> Result<u64, StartError> {
     Ok(match &membership_entries(log, known + 1)?[..] {
-        [.., (before, ..), (_, _, last)] if original_in(last).is_some() => before.index,
+        [.., (before, ..), (_, _, last)] if last.has_original() => before.index,
         _ => known,
     })
 }
 
 /// The index of the last change of members by an etcd from index `from` on; 0 = none. Blocks while it reads.
-pub(crate) fn last_etcd_change(log: &Log, from: u64) -> Result<u64, StartError> {
+pub fn last_etcd_change(log: &Log, from: u64) -> Result<u64, StartError> {
     let changes = membership_entries(log, from)?;
-    let last = changes.iter().rfind(|(_, _, change)| original_in(change).is_some());
+    let last = changes.iter().rfind(|(_, _, change)| change.has_original());
     Ok(last.map_or(0, |(id, _, _)| id.index))
 }
 
+/// Whether a member has nothing from any leader. The entry that founds a cluster has term 0.
+pub(crate) fn is_empty(log: &Log, reader: &Reader) -> bool {
+    log.last_id().term == 0 && reader.members().is_empty()
+}
+
 /// Starts a log operation and waits until it is durable. Blocks.
-pub(crate) fn run_durably(start: impl FnOnce(DoneCallback)) -> Result<(), LogError> {
+pub fn run_durably(start: impl FnOnce(DoneCallback)) -> Result<(), LogError> {
     let (sender, receiver) = std::sync::mpsc::channel();
     // The receiver waits below.
     start(Box::new(move |result| drop(sender.send(result))));
@@ -131,7 +132,7 @@ pub(crate) struct LogStore {
     /// In a simulation, decides when the disk completes an operation.
     completion_hook: Option<CompletionHook>,
     barrier: Option<Arc<WriteBarrier>>,
-    pub(crate) rollback: Option<Arc<Rollback>>,
+    pub(crate) second_log: Option<Arc<dyn SecondLog>>,
 }
 
 impl LogStore {
@@ -143,7 +144,7 @@ impl LogStore {
         barrier: Option<Arc<WriteBarrier>>,
     ) -> LogStore {
         let vote = Arc::new(Mutex::new(vote));
-        LogStore { log, vote, progress, completion_hook, barrier, rollback: None }
+        LogStore { log, vote, progress, completion_hook, barrier, second_log: None }
     }
 
     /// Passes a completion callback through the simulation hook, if there is one.
@@ -171,7 +172,7 @@ impl LogStore {
     /// Records on disk that an entry is committed, so that each later start applies it before it
     /// hears another member.
     pub(crate) async fn save_commit(&self, id: LogId) -> io::Result<()> {
-        self.rollback.iter().for_each(|rollback| rollback.commit(id.index));
+        self.second_log.iter().for_each(|second| second.commit(id.index));
         self.run_durably(|done| self.log.save_committed(id, done)).await?;
         self.progress.set_saved_commit(id.index);
         Ok(())
@@ -295,7 +296,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if let Some(barrier) = &self.barrier {
             return Err(barrier.refuse().await);
         }
-        self.rollback.iter().for_each(|rollback| rollback.vote(vote));
+        self.second_log.iter().for_each(|second| second.vote(vote));
         let is_promised = self.vote.lock().is_some_and(|saved| saved.leader_id == vote.leader_id);
         *self.vote.lock() = Some(*vote);
         // If this is a vote for another member, local reads must end before the vote can be sent.
@@ -330,19 +331,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if let Some(barrier) = &self.barrier {
             return Err(barrier.refuse().await);
         }
-        self.rollback.iter().for_each(|rollback| rollback.commit(self.progress.committed()));
+        self.second_log.iter().for_each(|second| second.commit(self.progress.committed()));
         let mut encoded = Vec::new();
         let mut last = None;
         let mut bytes = 0;
         for entry in entries {
             if let Payload::Membership(membership, change) = &entry.payload {
                 let index = storage_log_id(&entry.log_id).index;
-                if original_in(change).is_some() {
+                if change.has_original() {
                     self.progress.note_etcd_change(index);
                 }
                 self.progress.set_membership(index, membership);
             }
-            self.rollback.iter().for_each(|rollback| rollback.append(&entry));
+            self.second_log.iter().for_each(|second| second.append(&entry));
             let entry: log::Entry = codec::encode_entry(&entry);
             bytes += entry.payload.len() as u64;
             last = Some(entry.id.index);
@@ -365,7 +366,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<RaftLogId>) -> io::Result<()> {
         let index = last_log_id.map_or(0, |id| storage_log_id(&id).index);
-        self.rollback.iter().for_each(|rollback| rollback.truncate_after(index));
+        self.second_log.iter().for_each(|second| second.truncate_after(index));
         self.progress.forget_membership(index);
         self.run_durably(|done| self.log.truncate_after(index, done)).await?;
         self.progress.set_last_index(index);

@@ -21,7 +21,6 @@ use parking_lot::Mutex;
 use crate::core::abort::abort;
 use crate::core::background::blocking;
 use crate::core::codec;
-use crate::core::etcd_entry::original_in;
 use crate::core::progress::Progress;
 use crate::core::types::{
     Commands, Entry, Membership, Payload, RaftLogId, Snapshot, SnapshotHandle, SnapshotMeta,
@@ -35,13 +34,13 @@ use crate::storage::waiters::Waiters;
 const ROOM_POLL: Duration = Duration::from_millis(10);
 
 /// openraft, with Kelson's state machine.
-pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
+pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The store. Shutdown takes it out for the final checkpoint.
 pub(crate) type SharedStore = Arc<Mutex<Option<Store>>>;
 
 /// Applies log entries to the store.
-pub(crate) struct StateMachine {
+pub struct StateMachine {
     pub(crate) store: SharedStore,
     pub(crate) log_store: LogStore,
     pub(crate) reader: Reader,
@@ -74,7 +73,7 @@ impl StateMachine {
             && let Some(change) = members_change(membership, rows.clone(), false)?
         {
             self.peers.replace_urls(&change);
-            if original_in(rows).is_some() {
+            if rows.has_original() {
                 let peers = self.peers.clone();
                 let term = self.progress.voted_term();
                 let writing =
@@ -130,7 +129,7 @@ impl Step {
                 // The rules differ only for a grant, which spares all other entries a second decoding.
                 let grants =
                     commands.iter().any(|it| matches!(it.op, Some(Op::RoleGrantPermission(_))));
-                let is_etcds = grants && original_in(&batch).is_some();
+                let is_etcds = grants && batch.has_original();
                 Step::Commands(commands, if is_etcds { Rules::Etcd } else { Rules::Kelson })
             }
             Payload::Membership(membership, change) => Step::Membership(membership, change),
@@ -189,9 +188,9 @@ impl Step {
                 failpoint::hit("beforeApplyOneConfChange");
                 let change =
                     members_change(membership, rows.clone(), store.membership().is_none())?;
-                let apply = match original_in(rows) {
-                    Some(_) => Store::apply_etcd_membership,
-                    None => Store::apply_membership,
+                let apply = match rows.has_original() {
+                    true => Store::apply_etcd_membership,
+                    false => Store::apply_membership,
                 };
                 apply(store, id, codec::encode_membership(membership), change.as_ref())
                     .unwrap_or_else(|e| abort("apply a membership", &e));
@@ -213,7 +212,7 @@ fn is_brief_txn(txn: &TxnRequest) -> bool {
 }
 
 /// Applies the log up to `commit` before consensus starts. Blocks.
-pub(crate) fn replay(log: &Log, store: &mut Store, reader: &Reader, commit: u64) -> io::Result<()> {
+pub fn replay(log: &Log, store: &mut Store, reader: &Reader, commit: u64) -> io::Result<()> {
     while store.applied().index < commit {
         let from = store.applied().index + 1;
         let entries = log.read(from, commit + 1, READ_CHUNK_BYTES).map_err(io::Error::other)?;
@@ -235,7 +234,7 @@ pub(crate) fn replay(log: &Log, store: &mut Store, reader: &Reader, commit: u64)
 }
 
 /// Applies an entry that nobody waits for. Blocks.
-pub(crate) fn replay_entry(store: &mut Store, entry: kelson_storage::log::Entry) -> io::Result<()> {
+pub fn replay_entry(store: &mut Store, entry: kelson_storage::log::Entry) -> io::Result<()> {
     let id = entry.id;
     let entry = codec::decode_entry(entry).map_err(io::Error::other)?;
     Step::of(entry.payload)?.apply(id, store, |_| false).map(drop)
@@ -243,7 +242,7 @@ pub(crate) fn replay_entry(store: &mut Store, entry: kelson_storage::log::Entry)
 
 /// The change of the members table that belongs to a membership entry. The bootstrap entry is
 /// created by openraft and contains none; there the nodes are the first members.
-pub(crate) fn members_change(
+pub fn members_change(
     membership: &Membership,
     change: Commands,
     first: bool,
@@ -280,7 +279,7 @@ pub(crate) fn snapshot_at(applied: LogId, membership: StoredMembership) -> Snaps
 }
 
 /// Returns a snapshot of the state at the time when the builder was created, once it is durable.
-pub(crate) struct SnapshotBuilder {
+pub struct SnapshotBuilder {
     pub(crate) applied: LogId,
     pub(crate) membership: StoredMembership,
     pub(crate) reader: Reader,
@@ -365,8 +364,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             io::Result::Ok(())
         });
         installing.await.unwrap_or_else(|e| abort("install a snapshot", &e))?;
-        if let Some(rollback) = self.log_store.rollback.clone() {
-            let renewing = blocking(self.is_simulated, move || rollback.renew_after_snapshot());
+        if let Some(second) = self.log_store.second_log.clone() {
+            let renewing = blocking(self.is_simulated, move || second.renew_after_snapshot());
             renewing.await.unwrap_or_else(|e| abort("install a snapshot for etcd", &e));
         }
         self.progress.forget_membership(0);

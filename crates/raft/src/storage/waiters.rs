@@ -50,7 +50,7 @@ impl Waiter {
 /// Request ids increase with time, so the first waiter is also the first to expire. The proposer's
 /// admission limits the number of waiters.
 #[derive(Default)]
-pub(crate) struct Waiters {
+pub struct Waiters {
     by_request: Mutex<BTreeMap<u64, Waiter>>,
 }
 
@@ -73,7 +73,7 @@ impl Waiters {
     }
 
     /// Whether one of these callers still waits.
-    pub(crate) fn has_any(&self, request_ids: &[u64]) -> bool {
+    pub fn has_any(&self, request_ids: &[u64]) -> bool {
         let waiters = self.by_request.lock();
         request_ids.iter().any(|id| waiters.contains_key(id))
     }
@@ -135,7 +135,7 @@ impl Waiters {
     }
 
     /// Fails these callers.
-    pub(crate) fn fail(&self, request_ids: impl Iterator<Item = u64>, error: ProposeError) {
+    pub fn fail(&self, request_ids: impl Iterator<Item = u64>, error: ProposeError) {
         let mut waiters = self.by_request.lock();
         for id in request_ids {
             if let Some(waiter) = waiters.remove(&id) {

@@ -18,10 +18,8 @@ use tokio::sync::watch;
 use tonic::{Request, Status};
 
 use crate::core::binaries::Binaries;
-use crate::core::etcd_entry::original_in;
 use crate::core::ids::Term;
 use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
-use crate::requests::for_etcd::entry_of;
 use crate::requests::forward::unbind;
 use crate::requests::proposer::{ForwardedBytes, Proposer};
 use crate::requests::repeats::{BatchNumber, Taken, Verdict};
@@ -94,10 +92,11 @@ impl Forwarded {
         let _pending = self.proposer.group.join(commands.len(), batch.0.len());
         let raft = self.raft.clone();
         let binaries = self.binaries.clone();
+        let entry_of = self.proposer.entry_of;
         let append = async move {
             let mut entries = vec![batch];
             // An entry that already has a form for etcd comes from one, and stays as it is.
-            if binaries.is_mixed() && original_in(&entries[0]).is_none() {
+            if binaries.is_mixed() && !entries[0].has_original() {
                 // The sender has checked its commands, so one fails only if permissions have changed since.
                 entries = commands.iter().flat_map(|it| entry_of(&binaries.reader, it)).collect();
             }

@@ -24,8 +24,8 @@ use tonic::Status;
 use crate::core::progress::Progress;
 use crate::core::types::{Peer, Snapshot, SnapshotHandle, TypeConfig, Vote, storage_log_id};
 use crate::core::wire;
+use crate::hooks::{FormerVoters, QuorumRule};
 use crate::membership::campaign::VoteRequests;
-use crate::membership::etcd_rule::{EtcdRule, FormerVoters};
 use crate::peers::link::Link;
 use crate::peers::{NamedDataDir, Peers};
 use crate::snapshot::purge::lagging;
@@ -57,7 +57,7 @@ pub(crate) struct Network {
     pub(crate) transfers: Transfers,
     pub(crate) election_timeout: Duration,
     pub(crate) vote_requests: Arc<VoteRequests>,
-    pub(crate) rule: EtcdRule,
+    pub(crate) rule: Arc<dyn QuorumRule>,
 }
 
 impl Network {
@@ -296,7 +296,7 @@ struct AppendReplies {
     link: Arc<Link>,
     /// The vote of the sending leader; `None` = there is no request.
     vote: Option<Vote>,
-    rule: EtcdRule,
+    rule: Arc<dyn QuorumRule>,
     target: u64,
     /// The voters of which most must have an entry of this term before openraft learns of one.
     former_voters: Option<FormerVoters>,

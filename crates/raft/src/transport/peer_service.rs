@@ -188,7 +188,7 @@ type Messages<T> = BoxStream<'static, Result<T, Status>>;
 /// Waits until the log has the entry at `index` on disk. openraft takes a vote on disk for a sign
 /// that all earlier entries are there, too. But on a full disk the log writes votes ahead of
 /// entries.
-pub(crate) async fn wait_until_written(log: &Log, index: u64) {
+pub async fn wait_until_written(log: &Log, index: u64) {
     while !is_written(log, index) {
         tokio::time::sleep(WRITTEN_CHECK_INTERVAL).await;
     }
@@ -199,7 +199,7 @@ fn is_written(log: &Log, index: u64) -> bool {
 }
 
 /// The leader or candidate that has this member's vote.
-pub(crate) fn followed(raft: &Raft) -> u64 {
+pub fn followed(raft: &Raft) -> u64 {
     raft.server_metrics().borrow_watched().vote.leader_id.voted_for
 }
 
@@ -418,7 +418,7 @@ impl Peer for PeerService {
             disk_room: Some(self.proposer.disk_room(&self.reader)),
             state_bytes: Some(self.reader.charged_bytes().unsigned_abs()),
             durable_index: self.reader.durable_applied().borrow().index,
-            is_empty: crate::membership::join::is_empty(&self.log, &self.reader),
+            is_empty: crate::storage::log_store::is_empty(&self.log, &self.reader),
             members,
         }))
     }

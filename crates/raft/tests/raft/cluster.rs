@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kelson_api::Error;
-use kelson_raft::{
-    CompletionHook, MemberChange, Node, NodeConfig, ProposeError, Simulated, StartError,
-};
+use kelson_raft::{CompletionHook, MemberChange, NodeConfig, ProposeError, Simulated, StartError};
 use kelson_storage::log::{DoneCallback, Faults, Log, SimDisk};
 use tokio::net::TcpListener;
 
@@ -308,8 +306,8 @@ async fn a_lone_survivor_goes_on_if_told_to() {
 async fn refusal(config: &NodeConfig) -> String {
     for _ in 0..5 {
         std::fs::remove_dir_all(&config.data_dir).expect("empty it");
-        match Node::start(config.clone()).await {
-            Ok((node, _)) => node.shutdown().await,
+        match kelson_member::start(config.clone()).await {
+            Ok((node, ..)) => node.shutdown().await,
             Err(StartError::NoClusterInfo(_)) => {}
             Err(refusal) => return refusal.to_string(),
         }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::command::{MemberPublish, command::Op};
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest};
-use kelson_raft::{Node, NodeConfig, ProposeError, StartError};
+use kelson_raft::{NodeConfig, ProposeError, StartError};
 use kelson_storage::{Outcome, Reader, Reply};
 
 fn config(dir: &Path) -> NodeConfig {
@@ -39,7 +39,7 @@ fn revision_of(outcome: Result<Outcome, ProposeError>) -> i64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_propose_read_restart() {
     let dir = tempfile::tempdir().expect("make a directory");
-    let (node, reader) = Node::start(config(dir.path())).await.expect("first start");
+    let (node, reader, _) = kelson_member::start(config(dir.path())).await.expect("first start");
     let first = node.status();
     assert!(first.is_leader && !first.is_learner);
     assert_eq!(first.leader, Some(first.member_id));
@@ -68,7 +68,7 @@ async fn bootstrap_propose_read_restart() {
         initial_state_existing: true,
         ..config(dir.path())
     };
-    let (node, reader) = Node::start(later).await.expect("restart");
+    let (node, reader, _) = kelson_member::start(later).await.expect("restart");
     let after = node.status();
     assert_eq!((after.cluster_id, after.member_id), (before.cluster_id, before.member_id));
     assert!(after.is_leader && after.term > before.term);
@@ -83,7 +83,7 @@ async fn bootstrap_propose_read_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_callers_get_their_own_results() {
     let dir = tempfile::tempdir().expect("make a directory");
-    let (node, reader) = Node::start(config(dir.path())).await.expect("first start");
+    let (node, reader, _) = kelson_member::start(config(dir.path())).await.expect("first start");
     let before = node.status().last_index;
     let callers = 10_000;
     let mut tasks = Vec::new();
@@ -113,7 +113,7 @@ async fn ten_thousand_callers_get_their_own_results() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_caller_keeps_its_order() {
     let dir = tempfile::tempdir().expect("make a directory");
-    let (node, reader) = Node::start(config(dir.path())).await.expect("first start");
+    let (node, reader, _) = kelson_member::start(config(dir.path())).await.expect("first start");
     for i in 0..200 {
         assert_eq!(revision_of(node.propose(put("key", i.to_string())).await), i + 2);
         assert_eq!(get(&reader, "key"), Some(i.to_string().into()), "applied before answered");
@@ -124,7 +124,7 @@ async fn one_caller_keeps_its_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_callers_disturb_nobody() {
     let dir = tempfile::tempdir().expect("make a directory");
-    let (node, reader) = Node::start(config(dir.path())).await.expect("first start");
+    let (node, reader, _) = kelson_member::start(config(dir.path())).await.expect("first start");
     let mut tasks = Vec::new();
     for i in 0..2_000 {
         let node = node.clone();
@@ -154,17 +154,18 @@ async fn a_request_may_be_larger_than_a_segment_of_the_log() {
     let dir = tempfile::tempdir().expect("make a directory");
     let large = NodeConfig { max_request_bytes: 100 << 20, ..config(dir.path()) };
     let value = vec![7; 70 << 20];
-    let (node, reader) = Node::start(large.clone()).await.expect("first start");
+    let (node, reader, _) = kelson_member::start(large.clone()).await.expect("first start");
     revision_of(node.propose(put("large", value.clone())).await);
     revision_of(node.propose(put("small", "1")).await);
     drop(reader);
     node.shutdown().await;
-    let (node, reader) = Node::start(large).await.expect("restart");
+    let (node, reader, _) = kelson_member::start(large).await.expect("restart");
     assert!(get(&reader, "large").is_some_and(|kept| kept == value), "it is kept");
     assert_eq!(get(&reader, "small").as_deref(), Some(&b"1"[..]));
     node.shutdown().await;
     let endless = NodeConfig { max_request_bytes: 300 << 20, ..config(dir.path()) };
-    let refused = Node::start(endless).await.map(drop).expect_err("no queue could hold it");
+    let refused =
+        kelson_member::start(endless).await.map(drop).expect_err("no queue could hold it");
     assert!(refused.to_string().contains("the largest possible value is 268435456"), "{refused}");
 }
 
@@ -172,7 +173,7 @@ async fn a_request_may_be_larger_than_a_segment_of_the_log() {
 async fn too_large_is_refused_and_not_proposed() {
     let dir = tempfile::tempdir().expect("make a directory");
     let small = NodeConfig { max_request_bytes: 1000, ..config(dir.path()) };
-    let (node, reader) = Node::start(small).await.expect("first start");
+    let (node, reader, _) = kelson_member::start(small).await.expect("first start");
     let before = node.status().last_index;
     let error = node.propose(put("k", vec![0; 1000])).await.expect_err("too large with its key");
     assert_eq!(error, ProposeError::NotProposed(Error::RequestTooLarge));
@@ -187,7 +188,7 @@ async fn too_large_is_refused_and_not_proposed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_member_says_so() {
     let dir = tempfile::tempdir().expect("make a directory");
-    let (node, _reader) = Node::start(config(dir.path())).await.expect("first start");
+    let (node, _reader, _) = kelson_member::start(config(dir.path())).await.expect("first start");
     let other = node.clone();
     let mut status = node.watch_status();
     node.shutdown().await;
@@ -203,7 +204,7 @@ async fn a_stopped_member_says_so() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_moves_only_to_voters() {
     let dir = tempfile::tempdir().expect("make a directory");
-    let (node, _reader) = Node::start(config(dir.path())).await.expect("first start");
+    let (node, _reader, _) = kelson_member::start(config(dir.path())).await.expect("first start");
     let own = node.status().member_id;
     assert_eq!(node.move_leader(own).await, Ok(()));
     assert_eq!(node.move_leader(own ^ 1).await, Err(Error::BadLeaderTransferee));
@@ -213,7 +214,7 @@ async fn leadership_moves_only_to_voters() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publish_is_kept() {
     let dir = tempfile::tempdir().expect("make a directory");
-    let (node, reader) = Node::start(config(dir.path())).await.expect("first start");
+    let (node, reader, _) = kelson_member::start(config(dir.path())).await.expect("first start");
     let publish = MemberPublish {
         id: node.status().member_id,
         name: "renamed".into(),
@@ -231,7 +232,7 @@ async fn publish_is_kept() {
 fn run_and_kill(dir: &Path, from: u64, to: u64) {
     let runtime = tokio::runtime::Runtime::new().expect("make a runtime");
     runtime.block_on(async {
-        let (node, reader) = Node::start(config(dir)).await.expect("start");
+        let (node, reader, _) = kelson_member::start(config(dir)).await.expect("start");
         for i in 0..from {
             assert!(get(&reader, &format!("key{i}")).is_some(), "key{i} was acknowledged");
         }
@@ -257,9 +258,9 @@ async fn a_wrong_first_start_writes_nothing() {
     let mut twice = config(dir.path());
     let urls = twice.advertise_peer_urls.clone();
     twice.initial_cluster.push(("second".into(), urls));
-    let error = Node::start(twice).await.err().expect("the same URLs twice");
+    let error = kelson_member::start(twice).await.err().expect("the same URLs twice");
     assert!(matches!(error, StartError::SameUrls(_)), "{error}");
     // The refused start has written nothing, so a first start still works.
-    let (node, _reader) = Node::start(config(dir.path())).await.expect("first start");
+    let (node, _reader, _) = kelson_member::start(config(dir.path())).await.expect("first start");
     node.shutdown().await;
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use kelson_raft::{MemberChange, Node, NodeConfig, StartError};
+use kelson_raft::{MemberChange, NodeConfig, StartError};
 use tokio::net::TcpListener;
 
 use crate::support::{
@@ -91,7 +91,7 @@ async fn a_member_without_its_log_does_not_start() {
             std::fs::remove_dir_all(test_cluster.data_dir("c").join("member").join(dir))
                 .expect("removes");
         }
-        let error = Node::start(config.clone()).await.map(drop).expect_err("refused");
+        let error = kelson_member::start(config.clone()).await.map(drop).expect_err("refused");
         let StartError::Lost { damage, .. } = &error else { panic!("{error}") };
         assert!(damage.contains("the log of this member is gone"), "{error}");
         assert!(error.is_data_loss(), "{error}");

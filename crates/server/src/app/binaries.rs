@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use kelson_migration::RollbackState;
 use kelson_raft::Node;
 use kelson_storage::Reader;
 use parking_lot::Mutex;
@@ -67,8 +68,8 @@ impl Binaries {
     }
 
     /// Only the time in the member's files: one that it has heard would grow on each way around.
-    pub(crate) fn tell(node: &Node, metadata: &mut MetadataMap) {
-        if let Some(window) = node.rollback_window().filter(|window| window.is_open()) {
+    pub(crate) fn tell(rollback: &RollbackState, metadata: &mut MetadataMap) {
+        if let Some(window) = rollback.window().filter(|window| window.is_open()) {
             let ago = window.etcd_seen().elapsed().as_millis() as u64;
             metadata.insert(ETCD_SEEN_AGO, ago.into());
         }
@@ -83,8 +84,13 @@ impl Binaries {
     }
 
     /// `None` unless this member's window is open.
-    pub(crate) fn deadline(&self, node: &Node, reader: &Reader) -> Option<WindowDeadline> {
-        let window = node.rollback_window().filter(|window| window.is_open())?;
+    pub(crate) fn deadline(
+        &self,
+        node: &Node,
+        rollback: &RollbackState,
+        reader: &Reader,
+    ) -> Option<WindowDeadline> {
+        let window = rollback.window().filter(|window| window.is_open())?;
         let mut awaited = reader.etcd_members();
         awaited.retain(|id| *id != node.status().member_id && reader.has_served(*id));
         awaited.retain(|id| self.of(*id) != Some(Binary::Kelson));

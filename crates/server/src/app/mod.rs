@@ -14,6 +14,7 @@ use std::sync::atomic::AtomicBool;
 
 use kelson_api::etcdserverpb::ResponseHeader;
 use kelson_config::limits::Limits;
+use kelson_migration::RollbackState;
 use kelson_raft::Node;
 use kelson_storage::{Reader, repair, with_real_paths};
 use tokio::sync::watch;
@@ -33,6 +34,8 @@ pub struct App {
     pub node: Node,
     /// Read access to this member's store.
     pub reader: Reader,
+    /// The rollback window, if the member has one.
+    pub rollback: RollbackState,
     /// Identifies the users behind requests.
     pub authenticator: Arc<Authenticator>,
     /// Limits from the flags.
@@ -69,7 +72,7 @@ impl App {
     /// Whether the log says that a member runs Kelson or, within a rollback window, its last answer does.
     pub(crate) fn runs_kelson(&self, member: u64) -> bool {
         let is_in_window = match member == self.node.status().member_id {
-            true => self.node.rollback_window().is_some(),
+            true => self.rollback.window().is_some(),
             false => {
                 self.probes.binaries.had_window(member)
                     && self.probes.binaries.of(member) == Some(binaries::Binary::Kelson)

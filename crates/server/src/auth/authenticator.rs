@@ -218,7 +218,7 @@ mod tests {
                 Err(std::io::ErrorKind::ConnectionRefused.into());
             Box::pin(std::future::ready(refused))
         });
-        let (node, reader) = Node::start(config).await.expect("the member starts");
+        let (node, reader, _) = kelson_member::start(config).await.expect("the member starts");
         let authenticator = Authenticator::new(node.clone(), reader);
         // After this, a read barrier fails at once instead of after its timeout.
         node.shutdown().await;

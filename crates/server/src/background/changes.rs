@@ -80,7 +80,7 @@ fn tell_member(app: &App, old: &View, new: &View, row: &Member) {
     // Such a member has run Kelson for the whole window.
     let ends_window = !runs_etcd
         && match id == app.node.status().member_id {
-            true => app.node.rollback_window().is_some(),
+            true => app.rollback.window().is_some(),
             false => app.probes.binaries.had_window(id),
         };
     if !before.client_ur_ls.is_empty() && old.etcds.contains(&id) != runs_etcd && !ends_window {

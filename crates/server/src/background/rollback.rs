@@ -15,7 +15,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) async fn until_ended(app: &App, window: &Arc<RollbackWindow>) {
     while window.is_open() {
         let is_decided = app.reader.rollback_windows_ended_at() > window.opened_at();
-        let deadline = app.probes.binaries.deadline(&app.node, &app.reader);
+        let deadline = app.probes.binaries.deadline(&app.node, &app.rollback, &app.reader);
         if !is_decided
             && deadline == Some(WindowDeadline::In(Duration::ZERO))
             && let Err(error) = app.node.propose(RollbackWindow::end_command()).await

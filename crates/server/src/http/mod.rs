@@ -214,7 +214,7 @@ impl HttpState {
             None if is_peer => {
                 return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
             }
-            Some(app) if app.node.rollback_window().is_some_and(|window| window.is_open()) => {
+            Some(app) if app.rollback.window().is_some_and(|window| window.is_open()) => {
                 cluster.clone()
             }
             _ => None,
@@ -242,7 +242,7 @@ impl HttpState {
         if let Ok(value) = HeaderValue::from_str(&cluster) {
             response.headers_mut().insert(HeaderName::from_static("x-etcd-cluster-id"), value);
         }
-        response.headers_mut().insert(kelson_raft::FROM_KELSON, HeaderValue::from_static("1"));
+        response.headers_mut().insert(kelson_migration::FROM_KELSON, HeaderValue::from_static("1"));
         response
     }
 

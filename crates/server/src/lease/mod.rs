@@ -461,7 +461,7 @@ async fn pause(deadline: Instant) -> Result<(), Error> {
 mod tests {
     use kelson_api::command::command::Op;
     use kelson_api::etcdserverpb::LeaseGrantRequest;
-    use kelson_raft::{Node, NodeConfig};
+    use kelson_raft::NodeConfig;
 
     use super::*;
     use crate::auth::authenticator::Authenticator;
@@ -473,13 +473,15 @@ mod tests {
     async fn a_renewal_does_not_wait_for_ever_for_a_checkpoint() {
         let dir = tempfile::tempdir().expect("a directory");
         let config = NodeConfig::with_defaults(dir.path());
-        let (node, reader) = Node::start(config).await.expect("the member starts");
+        let (node, reader, rollback) =
+            kelson_member::start(config).await.expect("the member starts");
         let limits = Limits { request_timeout: Duration::from_millis(100), ..Limits::default() };
         let (_stop, stopping) = watch::channel(false);
         let lessor = Arc::new(Lessor::new(&App {
             node: node.clone(),
             authenticator: Arc::new(Authenticator::new(node.clone(), reader.clone())),
             reader,
+            rollback,
             limits: Arc::new(limits),
             metrics: Arc::new(Metrics::new(false)),
             stopping,

@@ -101,7 +101,7 @@ impl Reporter {
 
     fn release(&self) -> Option<String> {
         let keep = || {
-            let kept = kelson_raft::keep_migrated_release(self.config.data_dir.as_ref());
+            let kept = kelson_migration::keep_migrated_release(self.config.data_dir.as_ref());
             let warn =
                 |error: &_| tracing::warn!(%error, "give a rollback to etcd its --etcd-version");
             kept.inspect_err(warn).ok().flatten()

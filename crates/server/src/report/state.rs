@@ -88,8 +88,8 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
 }
 
 fn rollback(app: &App, config: &Config) -> Option<Rollback> {
-    let window = app.node.rollback_window();
-    let given_up = app.node.rollback_given_up();
+    let window = app.rollback.window();
+    let given_up = app.rollback.given_up(&app.reader);
     if window.is_none() && given_up.is_none() {
         return None;
     }
@@ -99,7 +99,7 @@ fn rollback(app: &App, config: &Config) -> Option<Rollback> {
         window_seconds: config.rollback_window.as_secs(),
         ..Rollback::default()
     };
-    match app.probes.binaries.deadline(&app.node, &app.reader) {
+    match app.probes.binaries.deadline(&app.node, &app.rollback, &app.reader) {
         Some(WindowDeadline::In(left)) => rollback.until_unix_ms = Some(unix_ms_after(left)),
         Some(WindowDeadline::WaitsFor(ids)) => {
             rollback.waits_for = ids.iter().map(|id| member_name(&app.reader, *id)).collect();

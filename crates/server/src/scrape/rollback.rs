@@ -5,12 +5,12 @@ use crate::app::App;
 use crate::app::binaries::{WindowDeadline, unix_ms_after};
 
 pub(super) fn add(families: &mut MetricFamilies, app: &App) {
-    let end = match app.probes.binaries.deadline(&app.node, &app.reader) {
+    let end = match app.probes.binaries.deadline(&app.node, &app.rollback, &app.reader) {
         Some(WindowDeadline::In(left)) => (unix_ms_after(left) / 1000) as f64,
         Some(WindowDeadline::WaitsFor(_)) | None => 0.0,
     };
-    let window = app.node.rollback_window();
-    let is_given_up = app.node.rollback_given_up().is_some();
+    let window = app.rollback.window();
+    let is_given_up = app.rollback.given_up(&app.reader).is_some();
     families.gauge(
         "kelson_rollback_possible",
         "1 while etcd can start on this member's directory.",

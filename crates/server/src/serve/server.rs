@@ -11,9 +11,10 @@ use http::Request;
 use kelson_api::command::{MemberPublish, command::Op};
 use kelson_config::{Config, TlsSettings, Url};
 use kelson_etcd_files::Note;
+use kelson_member::NO_DATA;
 use kelson_net::tls::ServerTls;
 use kelson_net::token::TokenProvider;
-use kelson_raft::{NO_DATA, Node, NodeConfig, Standby};
+use kelson_raft::{NodeConfig, Standby};
 use kelson_report::model::REPAIRING;
 use kelson_storage::{DefragmentError, Reader, StoreMaintenance};
 use tokio::sync::watch;
@@ -289,7 +290,7 @@ impl Server {
             .map_err(|error| ServeError::Audit(config.audit_log.clone(), error))?;
         let standby = self.standby.clone();
         let settings = NodeConfig { standby, ..node_config(config, dialer).await? };
-        let (node, reader) = self.consensus.run(Node::start(settings)).await?;
+        let (node, reader, rollback) = self.consensus.run(kelson_member::start(settings)).await?;
         let own_dir = node.data_dir().filter(|_| !node.waits_for_majority());
         let events = own_dir
             .map(|dir| events::begin(dir.member_dir(), &config.name, node.status().member_id));
@@ -299,6 +300,7 @@ impl Server {
         let app = App {
             node,
             reader,
+            rollback,
             authenticator: Arc::new(authenticator),
             limits: Arc::new(config.limits()),
             metrics: Arc::clone(&self.metrics),
@@ -386,7 +388,7 @@ impl Server {
         }
         // The tokens read from the log may have expired long ago.
         StoreMaintenance::of(&app.reader).forget_tokens();
-        let window = app.node.rollback_window().filter(|window| window.is_open());
+        let window = app.rollback.window().filter(|window| window.is_open());
         // As in etcd, publish first: the first response to a client can then name this member.
         publish(app, config).await;
         // Not sooner: the member's own log may lack an alarm that it has proposed.
@@ -503,7 +505,7 @@ async fn publish(app: &App, config: &Config) {
     let id = app.node.status().member_id;
     let client_urls = texts(&config.advertise_client_urls);
     // Without it, all members of all versions expect an etcd here, and write the log for one.
-    let storage_uuid = match app.node.rollback_window().is_some_and(|window| window.is_open()) {
+    let storage_uuid = match app.rollback.window().is_some_and(|window| window.is_open()) {
         true => Bytes::new(),
         false => Bytes::copy_from_slice(&app.node.storage_uuid()),
     };

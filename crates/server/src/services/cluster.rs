@@ -237,7 +237,7 @@ impl Cluster for ClusterService {
         // Its log is written for etcd, and only an etcd can commit a change without the new voter.
         if !request.is_learner
             && node.voters().len() == 1
-            && node.rollback_window().is_some_and(|window| window.is_open())
+            && self.app.rollback.window().is_some_and(|window| window.is_open())
         {
             return Err(Error::SecondVoterInWindow.into());
         }

@@ -153,7 +153,7 @@ impl Side for MemberQueryService {
         }
         write_avoidance(&self.app.node, response.metadata_mut());
         self.app.probes.own_backups.tell(response.metadata_mut());
-        Binaries::tell(&self.app.node, response.metadata_mut());
+        Binaries::tell(&self.app.rollback, response.metadata_mut());
         if !self.app.probes.has_published.load(Ordering::Relaxed) {
             response.metadata_mut().insert(STARTING, MetadataValue::from(1));
         }

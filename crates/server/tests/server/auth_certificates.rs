@@ -10,7 +10,7 @@ use kelson_api::etcdserverpb::*;
 use kelson_config::{Config, Invocation, load};
 use kelson_net::tls::ServerTls;
 use kelson_net::token::TokenProvider;
-use kelson_raft::{Node, NodeConfig};
+use kelson_raft::NodeConfig;
 use kelson_server::app::App;
 use kelson_server::auth::authenticator::Authenticator;
 use kelson_server::background::CorruptionChecks;
@@ -67,7 +67,7 @@ impl Member {
             other => panic!("expected settings, got {other:?}"),
         };
         let node = NodeConfig::with_defaults(dir.path().join("data"));
-        let (node, reader) = Node::start(node).await.expect("the member starts");
+        let (node, reader, rollback) = kelson_member::start(node).await.expect("the member starts");
         let tokens = TokenProvider::from_flag(&config.auth_token).expect("simple tokens");
         let authenticator =
             Authenticator::new(node.clone(), reader.clone()).with_flags(tokens, &config);
@@ -76,6 +76,7 @@ impl Member {
         let app = App {
             node,
             reader,
+            rollback,
             authenticator: Arc::new(authenticator),
             limits: Arc::new(config.limits()),
             metrics: Arc::clone(&metrics),

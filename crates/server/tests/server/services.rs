@@ -51,12 +51,14 @@ impl Member {
 
     async fn start_in(data: tempfile::TempDir, limits: Limits) -> Member {
         let config = NodeConfig::with_defaults(data.path());
-        let (node, reader) = Node::start(config).await.expect("the member starts");
+        let (node, reader, rollback) =
+            kelson_member::start(config).await.expect("the member starts");
         let (stop, stopping) = watch::channel(false);
         let app = App {
             node: node.clone(),
             authenticator: Arc::new(Authenticator::new(node.clone(), reader.clone())),
             reader,
+            rollback,
             limits: Arc::new(limits),
             metrics: Arc::new(Metrics::new(false)),
             stopping,

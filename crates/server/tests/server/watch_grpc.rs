@@ -47,13 +47,14 @@ impl Member {
     async fn start(limits: Limits) -> Member {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let config = NodeConfig::with_defaults(dir.path());
-        let (node, reader) = Node::start(config).await.expect("a new member");
+        let (node, reader, rollback) = kelson_member::start(config).await.expect("a new member");
         let (stop, stopping) = watch::channel(false);
         let metrics = Arc::new(Metrics::new(false));
         let app = App {
             node: node.clone(),
             authenticator: Arc::new(Authenticator::new(node.clone(), reader.clone())),
             reader,
+            rollback,
             limits: Arc::new(limits),
             metrics,
             stopping,

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::Path;
 
-use kelson_raft::{Node, NodeConfig};
+use kelson_raft::NodeConfig;
 
 use super::course::{ALONE, Home, Phase, complete};
 use crate::promise::Promise;
@@ -41,8 +41,9 @@ fn restored(data: &Path, expected: &Expected, last: u64) -> Result<(), String> {
             advertise_peer_urls: urls,
             ..NodeConfig::with_defaults(data)
         };
-        let (node, reader) =
-            Node::start(config).await.map_err(|error| format!("it does not start: {error}"))?;
+        let (node, reader, _) = kelson_member::start(config)
+            .await
+            .map_err(|error| format!("it does not start: {error}"))?;
         let same = compare(&reader, expected, last);
         node.shutdown().await;
         same

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kelson_etcd_files::SnapshotFile;
-use kelson_raft::{Restore, restore};
+use kelson_member::{Restore, restore};
 use kelson_storage::{ReceivedState, StateSender, StoreMaintenance};
 
 use super::inject::{BEGIN, END};

@@ -25,7 +25,8 @@ use crate::image::fast_dir;
 /// minutes in total.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Default log filter for the members.
-const LOG: &str = "error,kelson_raft=warn,kelson_storage=warn";
+const LOG: &str =
+    "error,kelson_member=warn,kelson_migration=warn,kelson_raft=warn,kelson_storage=warn";
 /// Default simulated time under faults. Unit: seconds.
 const SECONDS: u64 = 20;
 /// Most runs to spend on shrinking one schedule.

@@ -154,8 +154,8 @@ async fn start(world: &Arc<World>, member: usize) -> Option<(Node, Reader)> {
         config(world, member, &slot)
     };
     loop {
-        match Node::start(config.clone()).await {
-            Ok(started) => return Some(started),
+        match kelson_member::start(config.clone()).await {
+            Ok((node, reader, _)) => return Some((node, reader)),
             // No other member is reachable yet, or the one that answered has not yet applied the
             // addition of this member.
             Err(StartError::NoClusterInfo(_) | StartError::OtherCluster(_))

@@ -1,6 +1,7 @@
 //! Tests of a whole member that need access to its internals, such as a short log or a forced
 //! abort.
 
+mod start;
 mod transfers;
 
 use bytes::Bytes;
@@ -8,6 +9,7 @@ use kelson_api::command::{MemberPublish, MembersChange};
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest};
 use tonic::service::Interceptor as _;
 
+use self::start::{start, start_keeping};
 use super::*;
 use crate::Credentials;
 use crate::MemberChange;
@@ -25,7 +27,7 @@ fn steady(data_dir: impl Into<std::path::PathBuf>) -> NodeConfig {
 async fn barriers_by_rounds() {
     let dir = tempfile::tempdir().expect("make a directory");
     let config = steady(dir.path().join("data"));
-    let (node, reader) = Node::start(config).await.expect("first start");
+    let (node, reader) = start(config).await.expect("first start");
     let put = PutRequest { key: "key".into(), ..PutRequest::default() };
     node.propose(Op::Put(put)).await.expect("proposed").result.expect("a put");
     let progress = &node.inner.progress;
@@ -72,7 +74,7 @@ fn the_process_ends_with_consensus() {
     let runtime = tokio::runtime::Runtime::new().expect("make a runtime");
     runtime.block_on(async {
         let config = steady(dir.path());
-        let (node, reader) = Node::start(config).await.expect("restart");
+        let (node, reader) = start(config).await.expect("restart");
         assert_eq!(reader.revision(), 2);
         node.shutdown().await;
     });
@@ -81,7 +83,7 @@ fn the_process_ends_with_consensus() {
 fn end_consensus(dir: &std::path::Path) {
     let runtime = tokio::runtime::Runtime::new().expect("make a runtime");
     runtime.block_on(async {
-        let (node, _) = Node::start(steady(dir)).await.expect("start");
+        let (node, _) = start(steady(dir)).await.expect("start");
         let put = PutRequest { key: "key".into(), ..PutRequest::default() };
         node.propose(Op::Put(put)).await.expect("proposed").result.expect("a put");
         node.inner.raft.shutdown().await.expect("consensus ends");
@@ -113,7 +115,7 @@ async fn start_first_member(
         advertise_peer_urls: vec![url],
         ..steady(dir.join("a"))
     };
-    let started = Node::start_with(config.clone(), retention).await;
+    let started = start_keeping(config.clone(), retention).await;
     let (node, reader) = started.expect("first start");
     serve(&node, listener);
     (node, reader, config)
@@ -143,10 +145,10 @@ async fn add_second_member(
 /// Starts the second member. It gives up after two seconds without an answer, and the machine may
 /// stall that long.
 async fn start_second_member(config: NodeConfig) -> (Node, Reader) {
-    let mut started = Node::start(config.clone()).await;
+    let mut started = start(config.clone()).await;
     for _ in 0..4 {
-        if matches!(started, Err(StartError::NoClusterInfo(_))) {
-            started = Node::start(config.clone()).await;
+        if started.as_ref().is_err_and(|error| error.starts_with("cannot fetch cluster info")) {
+            started = start(config.clone()).await;
         }
     }
     started.expect("join")
@@ -223,7 +225,7 @@ async fn a_snapshot_brings_a_new_member() {
     assert_eq!(copy.chain_at(copy.applied().index), reader.chain_at(copy.applied().index));
     joined.shutdown().await;
 
-    let (again, copy) = Node::start(second).await.expect("restart");
+    let (again, copy) = start(second).await.expect("restart");
     assert_eq!(count(&copy), 301);
     again.shutdown().await;
     node.shutdown().await;
@@ -240,7 +242,7 @@ async fn a_joining_member_restarts_with_the_flags_of_a_new_cluster() {
     joined.shutdown().await;
 
     let as_new = NodeConfig { initial_state_existing: false, ..second };
-    let (joined, _) = Node::start(as_new).await.expect("restart");
+    let (joined, _) = start(as_new).await.expect("restart");
     serve(&joined, listener);
     wait_until(&|| node.voters().contains(&id)).await.expect("it gets its vote");
     joined.shutdown().await;
@@ -386,13 +388,13 @@ async fn an_open_stream_ends_when_the_directory_proves_to_be_another() {
 async fn a_purged_log_restarts() {
     let dir = tempfile::tempdir().expect("make a directory");
     let config = steady(dir.path().join("data"));
-    let (node, _) = Node::start_with(config.clone(), SHORT_RETENTION).await.expect("first start");
+    let (node, _) = start_keeping(config.clone(), SHORT_RETENTION).await.expect("first start");
     write_until_purged(&node).await;
     let kept = node.log().last_id().index - node.log().purged().index;
     assert!(kept >= 20, "{kept} entries are kept for slow members");
     node.shutdown().await;
 
-    let (node, reader) = Node::start(config).await.expect("restart");
+    let (node, reader) = start(config).await.expect("restart");
     assert!(node.inner.progress.sole_voter_read_index().is_some());
     for i in 0..300 {
         let key = format!("key{i}").into();

@@ -26,7 +26,7 @@ use crate::core::ids::Term;
 use crate::core::progress::Progress;
 use crate::core::propose_error::ProposeError;
 use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
-use crate::requests::for_etcd::entry_of;
+use crate::hooks::EntryOf;
 use crate::requests::forward::Forwarder;
 use crate::requests::group_commit::GroupCommit;
 use crate::requests::reads::ReadBarriers;
@@ -87,9 +87,10 @@ struct Queues {
 }
 
 /// State shared by the callers and the batching task.
-pub(crate) struct Proposer {
+pub struct Proposer {
     member_id: u64,
     limits: ProposerLimits,
+    pub(crate) entry_of: EntryOf,
     queues: Mutex<Queues>,
     arrived: Notify,
     pub(crate) group: GroupCommit,
@@ -109,7 +110,7 @@ pub(crate) struct Proposer {
 }
 
 /// Accounts for the bytes of a forwarded batch while it is in flight on the leader.
-pub(crate) struct ForwardedBytes {
+pub struct ForwardedBytes {
     proposer: Arc<Proposer>,
     bytes: usize,
 }
@@ -136,7 +137,7 @@ impl Drop for WaiterGuard<'_> {
 /// from before a restart may be applied again while new callers wait, and must not match their ids.
 /// The clock would not be enough: a restored machine, or one without a battery-backed clock, may
 /// show the same time at each start.
-pub(crate) fn first_request_id() -> u64 {
+pub fn first_request_id() -> u64 {
     let since_epoch = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let random = getrandom::u64().unwrap_or_else(|_| since_epoch().as_nanos() as u64);
     // Dropping two bits saves a byte per command in the log.
@@ -147,6 +148,7 @@ impl Proposer {
     pub(crate) fn new(
         member_id: u64,
         limits: ProposerLimits,
+        entry_of: EntryOf,
         waiters: Arc<Waiters>,
         progress: Arc<Progress>,
         log: Log,
@@ -155,6 +157,7 @@ impl Proposer {
         Arc::new(Proposer {
             member_id,
             limits,
+            entry_of,
             queues: Mutex::default(),
             arrived: Notify::new(),
             group: GroupCommit::new(progress.clone()),
@@ -210,7 +213,9 @@ impl Proposer {
         let _waiter_guard = WaiterGuard { waiters: &self.waiters, request_id };
         self.waiters.mark_proposed(&mut vec![request_id], |id| *id);
         let entry = match binaries.is_mixed() {
-            true => entry_of(&binaries.reader, &command).map_err(ProposeError::NotProposed)?,
+            true => {
+                (self.entry_of)(&binaries.reader, &command).map_err(ProposeError::NotProposed)?
+            }
             false => Commands(Batch { commands: vec![command] }.encode_to_vec().into()),
         };
         let (sender, write_result) = tokio::sync::oneshot::channel();
@@ -364,8 +369,11 @@ impl Proposer {
                 (status.leader, status.is_leader, Term(status.term))
             };
             let is_mixed = binaries.is_mixed();
-            let (batch, entries) =
-                if is_mixed { self.for_etcd(&binaries.reader, batch) } else { (batch, Vec::new()) };
+            let (batch, entries) = if is_mixed {
+                self.one_by_one(&binaries.reader, batch)
+            } else {
+                (batch, Vec::new())
+            };
             let attempt = |batch| Attempt::new(&self, &binaries.reader, term, batch);
             match leader {
                 _ if batch.is_empty() => {}
@@ -388,15 +396,15 @@ impl Proposer {
         }
     }
 
-    /// The commands that etcd may apply, and the entry for each. The callers of the others fail.
-    fn for_etcd(
+    /// The commands that a mixed cluster may apply, and the entry for each. The callers of the others fail.
+    fn one_by_one(
         &self,
         reader: &Reader,
         mut batch: Vec<QueuedCommand>,
     ) -> (Vec<QueuedCommand>, Vec<Commands>) {
         let mut entries = Vec::new();
         batch.retain(|queued| {
-            let made = entry_of(reader, &queued.command).map(|entry| entries.push(entry));
+            let made = (self.entry_of)(reader, &queued.command).map(|entry| entries.push(entry));
             made.map_err(|error| {
                 self.bytes_in_flight.fetch_sub(queued.bytes, Ordering::Relaxed);
                 let id = [queued.command.request_id].into_iter();
@@ -428,7 +436,7 @@ impl Proposer {
     ///
     /// # Errors
     /// `NoSpace`, `TooManyRequests`: the batch must not enter the log.
-    pub(crate) fn admit_forwarded(self: &Arc<Self>, bytes: usize) -> Result<ForwardedBytes, Error> {
+    pub fn admit_forwarded(self: &Arc<Self>, bytes: usize) -> Result<ForwardedBytes, Error> {
         if !self.log.can_grow() {
             return Err(Error::NoSpace);
         }

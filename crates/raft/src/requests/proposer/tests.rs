@@ -31,7 +31,15 @@ fn rig(timeout: Duration) -> Rig {
     let (_status, status) =
         watch::channel(Status::initial(Identity { cluster_id: 2, member_id: 1 }, 0));
     let limits = ProposerLimits { max_request_bytes: 1_000_000, timeout };
-    let proposer = Proposer::new(1, limits, Arc::default(), progress, log.clone(), status);
+    let proposer = Proposer::new(
+        1,
+        limits,
+        |_, _| Err(Error::NotCapable),
+        Arc::default(),
+        progress,
+        log.clone(),
+        status,
+    );
     Rig { proposer, log, _dir: dir, _status }
 }
 

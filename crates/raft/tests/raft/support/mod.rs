@@ -40,15 +40,15 @@ impl Member {
         config: NodeConfig,
         listener: TcpListener,
     ) -> Result<Member, StartError> {
-        let mut started = Node::start(config.clone()).await;
+        let mut started = kelson_member::start(config.clone()).await;
         for _ in 0..4 {
             // A member that joins gives up after two seconds without an answer, and the machine may
             // stall that long.
             if matches!(started, Err(StartError::NoClusterInfo(_))) {
-                started = Node::start(config.clone()).await;
+                started = kelson_member::start(config.clone()).await;
             }
         }
-        let (node, reader) = started?;
+        let (node, reader, _) = started?;
         let address = listener.local_addr().expect("a bound socket has an address");
         let (stop, stopped) = oneshot::channel::<()>();
         let server = tonic::transport::Server::builder().add_routes(node.peer_routes());

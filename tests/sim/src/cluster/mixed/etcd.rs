@@ -8,7 +8,7 @@ use kelson_api::etcdserverpb::Member;
 use kelson_etcd_files::{
     CONF_CHANGE, ConfChange, ConfChangeKind, EtcdPayload, RaftEntry, RequestTranslator,
 };
-use kelson_raft::etcd_message::{CAMPAIGN_TRANSFER, Kind, Message};
+use kelson_migration::etcd_message::{CAMPAIGN_TRANSFER, Kind, Message};
 use kelson_random::Rng;
 
 /// Ticks per election timeout. A leader sends a heartbeat at each tick.

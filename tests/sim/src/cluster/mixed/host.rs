@@ -12,7 +12,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use kelson_api::Message as _;
 use kelson_etcd_files::ConfChangeKind;
-use kelson_raft::etcd_message::Message;
+use kelson_migration::etcd_message::Message;
 use kelson_random::Rng;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use kelson_raft::{Node, NodeConfig};
+use kelson_raft::NodeConfig;
 use kelson_sim::calls::{
     Bench, Choice, Extent, Failure, Outcome, Phase, Tried, Verdict, Wrong, failures,
 };
@@ -103,7 +103,7 @@ fn only_a_member_that_does_not_start_has_refused() {
     founder.initial_cluster.push(("other".to_owned(), vec!["http://127.0.0.1:1".to_owned()]));
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
-        let (node, _reader) = Node::start(founder).await.expect("it starts");
+        let (node, _reader, _) = kelson_member::start(founder).await.expect("it starts");
         node.shutdown().await;
     });
     let unchanged = [Change { paths: Vec::new(), moment: None }];

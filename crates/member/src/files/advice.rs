@@ -1,0 +1,98 @@
+//! Says why a plan does not let a member serve, and what to do. A start and the tools use the same words.
+
+use kelson_migration::{TakeoverError, migrated_release};
+use kelson_raft::internals::REPLACE;
+use kelson_raft::{NodeConfig, StartError};
+use kelson_storage::Fence;
+
+use super::gather::{Found, SET_ASIDE_MAX};
+use crate::plan::facts::{Log, Member, Others, Own};
+use crate::plan::{Loss, Refusal, Way};
+
+pub(crate) const SALVAGE: &str = "restore a backup into another directory, or run `kelson recover --data-dir \
+     DIR --survivor --skip-damaged`, which goes on with what can be read, and lists what it has lost";
+
+/// For damage that a start mends from the log.
+pub(crate) const REBUILD: &str =
+    "start this member: its log has all entries, and a start restores a damaged state from them";
+
+impl Found {
+    /// The error for a refusal that rests on the files alone.
+    pub(crate) fn refusal(&mut self, config: &NodeConfig, refusal: Refusal) -> StartError {
+        let member = self.identity().map(|identity| identity.member_id);
+        let path = self.path.display();
+        let data_dir = config.data_dir.display();
+        match refusal {
+            Refusal::Unknown => self.unknown.remove(0),
+            Refusal::StrayDatabase => StartError::Refused(format!(
+                "{path} is a database of etcd that this member has not written, and Kelson keeps its data \
+                 elsewhere: to serve its keys, run `kelson snapshot restore` on it, into an empty directory; \
+                 to serve those of this member, move it out of {data_dir}"
+            )),
+            Refusal::Remains => TakeoverError::Refused(format!(
+                "{data_dir} has no member, but {path} shows that it had one: restore a snapshot there, or \
+                 join the cluster with --initial-cluster-state=existing; to found a new cluster with an empty \
+                 store, delete {path}"
+            ))
+            .into(),
+            Refusal::NothingToForce => StartError::NothingToForce,
+            Refusal::Recovering => {
+                StartError::Refused("`kelson recover --survivor` was interrupted: run it again".to_owned())
+            }
+            Refusal::Diverged | Refusal::Lost(Loss::Fenced, _) => {
+                StartError::fenced(member.unwrap_or_default(), self.fence.unwrap_or(Fence::Emptied))
+            }
+            Refusal::Lost(Loss::Files, way) => StartError::Lost {
+                member,
+                damage: self.damage.join("; "),
+                advice: self.advice(config, way),
+                needs_replacing: matches!(way, Way::Replace | Way::Salvage),
+            },
+            Refusal::NoCluster
+            | Refusal::OtherCluster
+            | Refusal::Removed
+            | Refusal::Lost(Loss::Directory, _) => unreachable!("{refusal:?} rests on answers"),
+        }
+    }
+
+    /// What to do about damaged files.
+    pub(crate) fn advice(&self, config: &NodeConfig, way: Way) -> String {
+        let mut advice = match way {
+            Way::OldBinary => format!(
+                "delete nothing: {}; only if etcd fails, too, {SALVAGE}",
+                old_binary(config)
+            ),
+            Way::Fetch => format!(
+                "delete nothing, and start this member as usual: it fetches the state of another one; if no \
+                 member has a sound one, {SALVAGE}"
+            ),
+            Way::Replace => {
+                format!("delete nothing, but {REPLACE}; if no other member is sound, {SALVAGE}")
+            }
+            Way::Salvage => format!("delete nothing, because this may be the only copy: {SALVAGE}"),
+        };
+        if let Own::Member(Member { log, others, .. }) = self.facts.own {
+            if others == Others::GaveTooOften {
+                advice += &format!(
+                    "; no state is fetched after {SET_ASIDE_MAX} damaged ones, until the disk is checked and \
+                     `member/state.bad-*` are deleted"
+                );
+            }
+            if log == Log::Lost && way != Way::OldBinary {
+                advice += "; a copy of the directory of a running member is no backup: `etcdctl snapshot \
+                           save` makes one";
+            }
+        }
+        advice
+    }
+}
+
+/// The way out of a member whose rollback window is whole.
+fn old_binary(config: &NodeConfig) -> String {
+    let release = migrated_release(&config.data_dir).ok().flatten();
+    let etcd = release.map_or("etcd".to_owned(), |release| format!("etcd {release}"));
+    format!(
+        "etcd's files of the rollback window are current, so start the old binary, {etcd}, with the same \
+         flags; a later start of Kelson migrates its data again"
+    )
+}

@@ -1,0 +1,29 @@
+//! Brings a member from its data directory to a running [`kelson_raft::Node`], and works on the files of a
+//! stopped one. A start and the tools gather the same facts and ask the same plan.
+//!
+//! Each module uses only those above it in this list:
+//!
+//! - `plan`: decides from facts what a start does.
+//! - `files`: gathers the facts, and opens a member's own files.
+//! - `tools`: checks, restores, recovers and migrates a member that does not run.
+//! - `start`: takes the steps of the plan, and starts consensus.
+
+mod files;
+mod plan;
+mod start;
+mod tools;
+
+/// The argument of [`start()`].
+pub use kelson_raft::NodeConfig;
+pub use start::join::NO_DATA;
+pub use start::start;
+pub use start::steps::{Prepared, prepare};
+pub use tools::check::{CheckReport, check};
+pub use tools::dump::{DecodedRecord, DumpError, decode_log};
+pub use tools::migrate::{PreparedTakeover, hand_back, prepare_takeover};
+pub use tools::readdress::readdress;
+pub use tools::recover::{Replacement, bump_revision, make_survivor};
+pub use tools::replay::replay_into;
+pub use tools::restore::{Restore, RestoreError, restore};
+pub use tools::salvage::{Losses, salvage};
+pub use tools::survey::{PeerAnswer, Survey, ask_member, survey};

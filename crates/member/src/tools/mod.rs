@@ -1,0 +1,11 @@
+//! What the commands do with the files of a member that does not run.
+
+pub(crate) mod check;
+pub(crate) mod dump;
+pub(crate) mod migrate;
+pub(crate) mod readdress;
+pub(crate) mod recover;
+pub(crate) mod replay;
+pub(crate) mod restore;
+pub(crate) mod salvage;
+pub(crate) mod survey;

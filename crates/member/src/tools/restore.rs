@@ -1,0 +1,143 @@
+//! `snapshot restore`: creates a member of a new cluster from a snapshot file. Run it once for each
+//! member with the same file and the same list of members: all then have the same ids, initial
+//! membership and start of the log.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use kelson_api::etcdserverpb::Member;
+use kelson_etcd_files::{
+    Database, DigestCheck, EtcdFileError, ImportError, ImportPlan, ImportTarget, Release,
+    check_digest, import_restored,
+};
+use kelson_migration::{SeedError, seed};
+use kelson_raft::internals::{Vote, codec};
+use kelson_raft::{NodeConfig, StartError};
+use kelson_storage::{Identity, Imported, LogId, OpenError};
+
+/// The term in which a restored member starts, as with etcd's tools.
+const FIRST_TERM: u64 = 1;
+
+/// The snapshot to restore, and the member to create from it.
+#[derive(Clone, Debug, Default)]
+pub struct Restore {
+    /// The snapshot file.
+    pub snapshot: PathBuf,
+    /// Accept a file without a digest or with a wrong one.
+    pub skip_hash_check: bool,
+    /// `--bump-revision`: increase the revision by this number and mark the older ones as
+    /// compacted.
+    pub bump_revision: Option<u64>,
+    /// `--name`.
+    pub name: String,
+    /// `--initial-cluster`: name and peer URLs of each member.
+    pub initial_cluster: Vec<(String, Vec<String>)>,
+    /// `--initial-cluster-token`.
+    pub initial_cluster_token: String,
+    /// `--initial-advertise-peer-urls`.
+    pub advertise_peer_urls: Vec<String>,
+    /// The directory to create.
+    pub data_dir: PathBuf,
+}
+
+/// Why nothing was restored. The target is unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// The settings of the cluster are inconsistent.
+    #[error(transparent)]
+    Settings(#[from] StartError),
+    /// The snapshot cannot be read.
+    #[error(transparent)]
+    File(#[from] EtcdFileError),
+    /// The file has no digest, such as one copied from a data directory.
+    #[error("snapshot missing hash but --skip-hash-check=false")]
+    NoDigest,
+    /// The file does not match its digest.
+    #[error(
+        "expected sha256 {}, got {}: the file has changed since it was saved",
+        hex(expected),
+        hex(found)
+    )]
+    WrongDigest {
+        /// The digest at the end of the file.
+        expected: [u8; 32],
+        /// The digest of the file's contents.
+        found: [u8; 32],
+    },
+    /// The snapshot cannot be decompressed.
+    #[error("{0}")]
+    Unpack(String),
+    /// The state cannot be written.
+    #[error(transparent)]
+    Import(#[from] ImportError),
+    /// The target is in use, not empty, or cannot be written.
+    #[error(transparent)]
+    Target(#[from] OpenError),
+    /// The identity or the log cannot be written.
+    #[error(transparent)]
+    Seed(#[from] SeedError),
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Restores one member. `decompress` gets a directory for its file, which is removed in the end, and returns the
+/// path of the snapshot. `raise` gets that directory and the checked snapshot, and returns by how much the revision
+/// rises. `progress` is called at intervals with what is done so far. Blocks.
+///
+/// # Errors
+/// See [`RestoreError`].
+pub fn restore(
+    request: &Restore,
+    decompress: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
+    raise: impl FnOnce(&Path, &Database) -> Result<Option<u64>, RestoreError>,
+    progress: &mut dyn FnMut(Imported),
+) -> Result<(Identity, Imported), RestoreError> {
+    let config = NodeConfig {
+        name: request.name.clone(),
+        initial_cluster: request.initial_cluster.clone(),
+        initial_cluster_token: request.initial_cluster_token.clone(),
+        advertise_peer_urls: request.advertise_peer_urls.clone(),
+        ..NodeConfig::with_defaults(&request.data_dir)
+    };
+    let (identity, peers) = config.initial_identity_and_members()?;
+    let members = peers.into_iter().map(|(id, peer)| {
+        let name = peer.name;
+        let peer_ur_ls = peer.peer_urls;
+        (id, Member { id, name, peer_ur_ls, ..Member::default() })
+    });
+    let members: BTreeMap<_, _> = members.collect();
+    let target = ImportTarget::empty(&request.data_dir)?;
+    let snapshot = decompress(target.part_dir())?;
+    if !request.skip_hash_check {
+        match check_digest(&snapshot)? {
+            DigestCheck::Fits => {}
+            DigestCheck::Missing => return Err(RestoreError::NoDigest),
+            DigestCheck::Differs { expected, found } => {
+                return Err(RestoreError::WrongDigest { expected, found });
+            }
+        }
+    }
+    let database = Database::open(&snapshot)?;
+    // A restore takes neither the log nor the members, in which older releases differ.
+    if database.release()? > Some(Release::NEWEST) {
+        database.check_release()?;
+    }
+    let membership = seed::membership(&members)?;
+    // One entry per member, as if each had been added by a log entry.
+    let applied = LogId { term: FIRST_TERM, index: members.len() as u64 };
+    let plan = ImportPlan {
+        applied,
+        membership: codec::encode_membership(&membership),
+        members: members.into_values().collect(),
+        raise: raise(target.part_dir(), &database)?,
+        ..ImportPlan::default()
+    };
+    let imported = import_restored(&database, target.dir()?, &plan, progress)?;
+    let vote = Vote::new(FIRST_TERM, identity.member_id);
+    seed::write(&target, identity, &vote, applied, applied, Vec::new())?;
+    target.dir()?.write_placeholder()?;
+    target.finish()?;
+    Ok((identity, imported))
+}
