@@ -287,7 +287,7 @@ pub struct SnapshotHeader {
     /// 0 = there is none.
     #[prost(int64, tag = "6")]
     pub etcd_marker: i64,
-    /// The chunk that follows this header. Without it, the transfer begins and cannot be resumed.
+    /// The chunk that follows this header. Only the header in an answer to `Fetch` lacks it.
     #[prost(message, optional, tag = "7")]
     pub position: ::core::option::Option<TransferPosition>,
 }

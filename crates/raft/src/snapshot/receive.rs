@@ -62,12 +62,14 @@ pub(crate) async fn receive(
     let Some(Part::Header(header)) = first.and_then(|first| first.part) else {
         return Err(Status::invalid_argument("a snapshot begins with a header"));
     };
-    let TransferPosition { id, chunk } = header.position.unwrap_or_default();
+    let Some(TransferPosition { id, chunk }) = header.position else {
+        return Err(Status::invalid_argument("a snapshot names its transfer"));
+    };
     let known = transfers.resumable.lock().clone().filter(|known| known.id == id);
     let reception = match known {
         Some(reception) => reception,
         None if chunk > 0 => return Err(Status::aborted("the transfer cannot be resumed")),
-        None => Reception::begin(raft, transfers, link, header),
+        None => Reception::begin(raft, transfers, link, id, header),
     };
     let mut result = reception.result.clone();
     let ended = async move {
@@ -83,13 +85,18 @@ pub(crate) async fn receive(
 }
 
 impl Reception {
-    fn begin(raft: &Raft, transfers: &Transfers, link: Arc<Link>, header: SnapshotHeader) -> Self {
+    fn begin(
+        raft: &Raft,
+        transfers: &Transfers,
+        link: Arc<Link>,
+        id: u64,
+        header: SnapshotHeader,
+    ) -> Self {
         let (chunks, arriving) = mpsc::channel(1);
         let (end, result) = watch::channel(None);
-        let id = header.position.map_or(0, |position| position.id);
         let reception = Self { id, chunks, next: Arc::default(), result };
-        // Without this copy, the task ends with the call. Earlier versions cannot resume.
-        let copy = (id != 0).then(|| reception.clone());
+        // The copy keeps the task alive when the call breaks, so that another call can resume it.
+        let copy = reception.clone();
         let chunks = Chunks { arriving, next: reception.next.clone() };
         let raft = raft.clone();
         let transfers = transfers.clone();
@@ -155,7 +162,7 @@ async fn receive_and_install(
     transfers: &Transfers,
     header: SnapshotHeader,
     chunks: Chunks,
-    resumable: Option<Reception>,
+    resumable: Reception,
 ) -> Result<Vote, Status> {
     let vote = wire::decode_vote(header.leader.as_ref())?;
     let membership = codec::decode_membership(header.membership.clone())
@@ -165,7 +172,7 @@ async fn receive_and_install(
     // The slot for incoming transfers stays taken until the files of this one are deleted or
     // installed.
     let (incoming, slot) = in_time(transfers.incoming.begin(vote)).await?;
-    *transfers.resumable.lock() = resumable;
+    *transfers.resumable.lock() = Some(resumable);
     tracing::info!(index = applied.index, "receiving database snapshot");
     let begun = Instant::now();
     // Before the transfer takes some of the room.

@@ -28,7 +28,7 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::core::progress::Progress;
-use crate::core::types::{RaftLogId, TypeConfig, storage_log_id};
+use crate::core::types::{TypeConfig, storage_log_id};
 use crate::core::wire;
 use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
@@ -289,11 +289,6 @@ impl Peer for PeerService {
             && self.raft.voter_ids().any(|id| id == from)
         {
             self.campaign.vote_requests.note_granted_pre_vote(from);
-        }
-        // A candidate of an older version counts these entries as replicated.
-        let is_written = |last: &RaftLogId| is_written(&self.log, storage_log_id(last).index);
-        if response.vote_granted && !response.last_log_id.as_ref().is_some_and(is_written) {
-            response.last_log_id = None;
         }
         Ok(self.peers.reply(wire::encode_vote_response(&response)))
     }
