@@ -3,6 +3,11 @@
 use super::Node;
 
 impl Node {
+    /// Whether this member's disk is so full that it may soon accept no more entries.
+    pub fn is_short_of_disk(&self) -> bool {
+        self.inner.proposer.is_short_of_disk(&self.inner.reader)
+    }
+
     /// The free bytes of this member's disk beyond its reserve.
     pub fn disk_room(&self) -> u64 {
         self.inner.proposer.disk_room(&self.inner.reader)

@@ -5,14 +5,17 @@ mod start;
 mod transfers;
 
 use bytes::Bytes;
+use kelson_api::command::command::Op;
 use kelson_api::command::{MemberPublish, MembersChange};
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest};
+use tonic::metadata::MetadataMap;
 use tonic::service::Interceptor as _;
 
 use self::start::{start, start_keeping};
 use super::*;
 use crate::Credentials;
 use crate::MemberChange;
+use crate::core::propose_error::ProposeError;
 use crate::core::types::Vote;
 use crate::snapshot;
 

@@ -5,8 +5,10 @@ use kelson_api::peer::DescribeReply;
 use kelson_api::peer::change_members_request::Change;
 use openraft::raft::VoteRequest;
 use tonic::Status;
+use tonic::body::Body;
 
 use super::*;
+use crate::core::connect::PeerConnector;
 use crate::core::types::{Membership, Payload, Peer, TypeConfig};
 use crate::hooks::{ChangeRule, FormerVoters, QuorumRule};
 use crate::node::opened::{FirstStart, OpenedFiles};

@@ -1,0 +1,101 @@
+//! What the services for clients call: proposals and read barriers.
+
+use kelson_api::Error;
+use kelson_api::command::AuthInfo;
+use kelson_api::command::command::Op;
+use kelson_storage::Outcome;
+
+use super::Node;
+use crate::core::ids::Term;
+use crate::core::propose_error::ProposeError;
+use crate::requests::proposer::Urgency;
+use crate::storage::waiters::ProposalTimes;
+
+impl Node {
+    /// Replicates a command and returns its result once it is committed and applied locally.
+    ///
+    /// # Errors
+    /// The command was not proposed, or its outcome is unknown. If a command is applied and refused,
+    /// its error is in the outcome.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped while the command is queued, the command is not proposed. After
+    /// that its outcome is unknown.
+    pub async fn propose(&self, op: Op) -> Result<Outcome, ProposeError> {
+        Ok(self.inner.proposer.propose(None, op, Urgency::Normal).await?.0)
+    }
+
+    /// Like [`Node::propose`], on behalf of a client. The client's permissions are checked when the
+    /// command is applied.
+    ///
+    /// # Errors
+    /// As [`Node::propose`]. A denied permission is an error inside the outcome.
+    ///
+    /// # Cancel safety
+    /// As [`Node::propose`].
+    pub async fn propose_for(&self, auth_info: AuthInfo, op: Op) -> Result<Outcome, ProposeError> {
+        Ok(self.inner.proposer.propose(Some(auth_info), op, Urgency::Normal).await?.0)
+    }
+
+    /// Like [`Node::propose_for`], and also tells where the time went. `is_urgent` has the effect of
+    /// [`Node::propose_urgent`].
+    pub async fn propose_timed(
+        &self,
+        auth_info: AuthInfo,
+        op: Op,
+        is_urgent: bool,
+    ) -> Result<(Outcome, ProposalTimes), ProposeError> {
+        let urgency = if is_urgent { Urgency::Urgent } else { Urgency::Normal };
+        self.inner.proposer.propose(Some(auth_info), op, urgency).await
+    }
+
+    /// Like [`Node::propose`], but ahead of queued client commands and with twice their limit on
+    /// committed entries that are not yet applied. Commands that free resources use it, such as
+    /// lease revocations and compactions.
+    pub async fn propose_urgent(&self, op: Op) -> Result<Outcome, ProposeError> {
+        Ok(self.inner.proposer.propose(None, op, Urgency::Urgent).await?.0)
+    }
+
+    /// Like [`Node::propose_urgent`], but only while this member leads `term`; the command is never
+    /// forwarded to another leader. For decisions based on the leader's own clock, such as lease
+    /// expiry: a leader that has been deposed without noticing must not have them carried out.
+    ///
+    /// # Errors
+    /// As [`Node::propose`]; `NotProposed` with `NotLeader` if this member does not lead the term.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn propose_as_leader(&self, op: Op, term: Term) -> Result<Outcome, ProposeError> {
+        let inner = &self.inner;
+        Ok(inner.proposer.propose_as_leader(&inner.raft, inner.peers.binaries(), op, term).await?.0)
+    }
+
+    /// Waits until this member has applied every write that any member acknowledged before the
+    /// call, and returns that index. A local read after it is linearizable.
+    ///
+    /// # Errors
+    /// `Timeout` if no quorum confirmed a leader in time, `TooManyRequests`, `Stopped`.
+    ///
+    /// # Cancel safety
+    /// Safe.
+    pub async fn read_barrier(&self) -> Result<u64, Error> {
+        self.inner.reads.barrier().await
+    }
+
+    /// Waits until this member has applied the log up to `index`, for at most the request timeout.
+    ///
+    /// # Errors
+    /// `Timeout`.
+    ///
+    /// # Cancel safety
+    /// Safe.
+    pub(super) async fn applied_at_least(&self, index: u64) -> Result<(), Error> {
+        let inner = &self.inner;
+        if inner.progress.applied() < index {
+            let applied = inner.raft.wait(Some(inner.timeout));
+            let applied = applied.applied_index_at_least(Some(index - 1), "an index asked for");
+            applied.await.map_err(|_| Error::Timeout)?;
+        }
+        Ok(())
+    }
+}
