@@ -29,10 +29,11 @@ pub use crate::build::{BuildError, REVISION_MAX, RowReceiver, StateBuilder, is_p
 pub use crate::mvcc::apply::TTL_MAX;
 use crate::mvcc::auth::check::{check_command, check_keys};
 pub use crate::mvcc::costs::KEY_BYTES;
-pub use crate::mvcc::hash::{append_row, is_hashed};
+pub use crate::mvcc::hash::is_hashed;
 pub use crate::mvcc::index::history_memory;
 pub use crate::mvcc::lease::{KEY_SET_BYTES, LEASE_BYTES, key_memory};
 use crate::mvcc::marker;
+pub use crate::mvcc::measured::{MeasuredRow, append_row};
 use crate::mvcc::reader::Reader;
 pub use crate::mvcc::view::{StateView, ViewRows, next_revision_key};
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use kelson_storage::hooks::{ViewRows, next_revision_key, revision_bytes};
+use kelson_storage::hooks::{MeasuredRow, ViewRows, next_revision_key, revision_bytes};
 use kelson_storage::{Fatal, RevisionKey, Row};
 
 use super::content::{Bucket, Buckets, KEY_BUCKET};
@@ -47,16 +47,17 @@ impl FileLayout {
     pub(super) fn new<E: From<Fatal>>(
         rows: &ViewRows,
         buckets: &Buckets,
-        mut each: impl FnMut(&[Row]) -> Result<(), E>,
+        mut each: impl FnMut(&[MeasuredRow]) -> Result<(), E>,
     ) -> Result<Self, E> {
         let mut leaves = Vec::new();
         let mut open = OpenLeaf::default();
         rows.try_for_each(|rows| {
             for row in rows {
-                if !open.fits(row) {
+                let bytes = row_bytes(row.tombstone, row.len);
+                if !open.fits(bytes) {
                     leaves.extend(open.close());
                 }
-                open.add(row);
+                open.add(row.key, row.tombstone, bytes);
             }
             each(rows)
         })?;
@@ -113,19 +114,18 @@ struct OpenLeaf {
 
 impl OpenLeaf {
     /// Whether a row fits into the leaf. A leaf contains at least two rows, however large they are.
-    fn fits(&self, row: &Row) -> bool {
+    fn fits(&self, bytes: usize) -> bool {
         let Some(leaf) = &self.leaf else { return true };
-        leaf.rows < 2 || (self.bytes + row_bytes(row) <= PAGE && leaf.rows < u32::from(u16::MAX))
+        leaf.rows < 2 || (self.bytes + bytes <= PAGE && leaf.rows < u32::from(u16::MAX))
     }
 
-    fn add(&mut self, row: &Row) {
-        let new_leaf =
-            || PlannedLeaf { first: row.key, is_tombstone: row.tombstone, rows: 0, pages: 0 };
+    fn add(&mut self, first: RevisionKey, is_tombstone: bool, bytes: usize) {
+        let new_leaf = || PlannedLeaf { first, is_tombstone, rows: 0, pages: 0 };
         if self.leaf.is_none() {
             self.bytes = PAGE_HEADER;
         }
         self.leaf.get_or_insert_with(new_leaf).rows += 1;
-        self.bytes += row_bytes(row);
+        self.bytes += bytes;
     }
 
     fn close(&mut self) -> Option<PlannedLeaf> {
@@ -135,8 +135,8 @@ impl OpenLeaf {
     }
 }
 
-fn row_bytes(row: &Row) -> usize {
-    ELEMENT + 17 + usize::from(row.tombstone) + row.kv.len()
+fn row_bytes(is_tombstone: bool, len: usize) -> usize {
+    ELEMENT + 17 + usize::from(is_tombstone) + len
 }
 
 /// The rows of a file that is written in one pass, because the rows cannot be read twice.
@@ -154,8 +154,9 @@ impl RowPages {
     /// Adds a row, which must follow the last one. Returns the pages before its leaf if that is new.
     /// The first page stands behind the meta pages.
     pub(crate) fn add(&mut self, row: Row) -> Vec<u8> {
-        let full = if self.open.fits(&row) { Vec::new() } else { self.close() };
-        self.open.add(&row);
+        let bytes = row_bytes(row.tombstone, row.kv.len());
+        let full = if self.open.fits(bytes) { Vec::new() } else { self.close() };
+        self.open.add(row.key, row.tombstone, bytes);
         self.rows.push(row);
         full
     }
@@ -374,7 +375,7 @@ impl SnapshotChunks {
     }
 
     fn next_leaves(&mut self) -> io::Result<Vec<u8>> {
-        let mut chunk = Vec::new();
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
         while chunk.len() < CHUNK_BYTES {
             let Some(leaf) = self.leaves.next() else { break };
             chunk.append(&mut self.build_leaf(&leaf)?);

@@ -8,8 +8,8 @@ mod content;
 use std::io;
 
 use bytes::Bytes;
-use kelson_storage::hooks::{StateView, append_row};
-use kelson_storage::{Fatal, HashKv, Position, Reader, Row};
+use kelson_storage::hooks::{MeasuredRow, StateView};
+use kelson_storage::{Fatal, HashKv, Position, Reader};
 
 pub(crate) use bbolt::{FIRST_PAGE, PAGE, RowPages, file_of};
 pub use content::storage_version;
@@ -50,7 +50,7 @@ impl SnapshotFile {
             let at = Position { revision: view.revision, entry: view.tables.applied.index };
             let file = Self::watched(view, &buckets, |rows| {
                 add_to_hash(rows);
-                after_read(rows.iter().map(|row| row.kv.len() as u64).sum())
+                after_read(rows.iter().map(|row| row.len as u64).sum())
             })?;
             Ok((file, at))
         })?;
@@ -66,7 +66,7 @@ impl SnapshotFile {
     pub(super) fn watched<E: From<Fatal>>(
         view: StateView,
         buckets: &Buckets,
-        each: impl FnMut(&[Row]) -> Result<(), E>,
+        each: impl FnMut(&[MeasuredRow]) -> Result<(), E>,
     ) -> Result<Self, E> {
         let revision = view.revision;
         let layout = bbolt::FileLayout::new(&view.rows, buckets, each)?;
@@ -86,11 +86,7 @@ pub fn database_hash(reader: &Reader) -> Result<u32, Fatal> {
     for (name, pairs) in &Buckets::new(&view.tables).0 {
         hash = crc32c::crc32c_append(hash, name.as_bytes());
         if *name == KEY_BUCKET {
-            view.rows.for_each(|rows| {
-                for row in rows {
-                    hash = append_row(hash, row.key, row.tombstone, &row.kv);
-                }
-            })?;
+            view.rows.for_each(|rows| rows.iter().for_each(|row| hash = row.append_to(hash)))?;
         }
         for (key, value) in pairs.iter().filter(|(key, _)| !is_left_out_of_hash(name, key)) {
             hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, key), value);

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use kelson_api::Error;
 
 use super::marker;
-use crate::backend::keys::revision_bytes;
+use super::measured::MeasuredRow;
 use crate::backend::persist::Persister;
-use crate::base::types::{RevisionKey, Row};
+use crate::base::types::RevisionKey;
 use crate::mvcc::index::Visible;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::view::{StateView, ViewRows};
@@ -113,7 +113,7 @@ impl Reader {
     /// An error of `read`, or the store was shut down.
     pub fn read_hashed<T>(
         &self,
-        mut read: impl FnMut(StateView, &mut dyn FnMut(&[Row])) -> io::Result<T>,
+        mut read: impl FnMut(StateView, &mut dyn FnMut(&[MeasuredRow])) -> io::Result<T>,
     ) -> io::Result<(T, HashKv)> {
         loop {
             let persister = self.state.persister();
@@ -148,14 +148,14 @@ impl<'a> KeySpaceHash<'a> {
         Self { reader, result, has_keys }
     }
 
-    fn add(&mut self, rows: &[Row]) {
+    fn add(&mut self, rows: &[MeasuredRow]) {
         let HashKv { hash, hash_revision, compact_revision } = &mut self.result;
         let index = self.reader.state.loaded_index();
         for row in rows {
             let is_kept =
-                || !self.has_keys || row.kv.is_empty() || index.shows(row, *hash_revision);
+                || !self.has_keys || row.len == 0 || index.shows(&row.row, *hash_revision);
             if is_hashed(row.key, row.tombstone, *compact_revision, is_kept) {
-                *hash = append_row(*hash, row.key, row.tombstone, &row.kv);
+                *hash = row.append_to(*hash);
             }
         }
     }
@@ -176,10 +176,4 @@ pub fn is_hashed(
 ) -> bool {
     let is_compacted_deletion = tombstone && key.main == compacted;
     !is_compacted_deletion && (key.main > compacted || is_kept())
-}
-
-/// Adds a row to a hash.
-pub fn append_row(hash: u32, key: RevisionKey, tombstone: bool, kv: &[u8]) -> u32 {
-    let key = revision_bytes(key, tombstone);
-    crc32c::crc32c_append(crc32c::crc32c_append(hash, &key), kv)
 }

@@ -21,6 +21,7 @@ pub(crate) mod load;
 mod locate;
 pub(crate) mod maintenance;
 pub(crate) mod marker;
+pub(crate) mod measured;
 pub(crate) mod memory;
 mod pages;
 mod quick;

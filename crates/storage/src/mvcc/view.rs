@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::compact::RevisionPin;
+use super::measured::MeasuredRow;
 use super::state::State;
 use crate::backend::engine::Values;
 use crate::backend::keys::Tables;
@@ -112,8 +113,7 @@ impl ViewRows {
         let mut found = Vec::new();
         Self { revision: revision - 1, ..self.clone() }.for_each(|rows| {
             let index = state.loaded_index();
-            let hidden =
-                rows.iter().filter(|row| !row.kv.is_empty() && !index.shows(row, revision));
+            let hidden = rows.iter().filter(|row| row.len > 0 && !index.shows(&row.row, revision));
             found.extend(hidden.map(|row| row.key));
         })?;
         Ok(found)
@@ -125,11 +125,15 @@ impl ViewRows {
             let (mut rows, _) = self.next_with(from, false)?;
             let Some(last) = rows.last() else { return Ok(rows) };
             from = next_revision_key(last.key);
-            rows.retain(|row| self.left_out.binary_search(&row.key).is_err());
+            rows.retain(|row| self.has(row));
             if !rows.is_empty() {
                 return Ok(rows);
             }
         }
+    }
+
+    fn has(&self, row: &Row) -> bool {
+        self.left_out.binary_search(&row.key).is_err()
     }
 
     /// As [`Self::next`] with nothing left out. Rows that come in their compressed form lack their values.
@@ -157,7 +161,7 @@ impl ViewRows {
     }
 
     /// Calls `each` for all rows in order.
-    pub fn for_each(&self, mut each: impl FnMut(&[Row])) -> Result<(), Fatal> {
+    pub fn for_each(&self, mut each: impl FnMut(&[MeasuredRow])) -> Result<(), Fatal> {
         self.try_for_each(|rows| {
             each(rows);
             Ok(())
@@ -167,14 +171,18 @@ impl ViewRows {
     /// Like `for_each`, but ends at the first error of `each`.
     pub fn try_for_each<E: From<Fatal>>(
         &self,
-        mut each: impl FnMut(&[Row]) -> Result<(), E>,
+        mut each: impl FnMut(&[MeasuredRow]) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut from = RevisionKey::default();
         loop {
-            let rows = self.next(from)?;
+            let (rows, mut compressed) = self.next_with(from, true)?;
             let Some(last) = rows.last() else { return Ok(()) };
             from = next_revision_key(last.key);
-            each(&rows)?;
+            let rows = rows.into_iter().filter(|row| self.has(row)).map(|row| {
+                let compressed = compressed.remove(&row.key);
+                MeasuredRow::new(row, compressed)
+            });
+            each(&Vec::from_iter(rows))?;
         }
     }
 }

@@ -262,6 +262,9 @@ impl KeyWalk {
                 self.done = true;
                 return state.compaction.check_present(self.revision);
             };
+            // Each row is a cache miss. In a loop of their own, the CPU waits for many of them at once.
+            let ahead = index.range(bounds).take(STEP.min(wanted));
+            std::hint::black_box(ahead.map(IndexEntry::main).max());
             let mut entries = index.range(bounds);
             let mut visited = 0;
             let mut last = None;
