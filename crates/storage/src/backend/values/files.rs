@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
+use rayon::prelude::*;
 
 use super::compress::{Compressor, next_dictionary};
 use super::file::{ValueFile, damaged, entry_len, path_of};
@@ -35,6 +36,9 @@ const TRIED_DICTIONARIES: usize = 8;
 /// A dictionary is trained for one in so many files, and after the compression ratio has changed by this part.
 const TRAINED_EVERY: u64 = 16;
 const RATIO_CHANGE: f64 = 0.125;
+/// A write with several times this many bytes, as in a restore, is compressed by up to so many threads.
+const PART_BYTES: usize = 1 << 20;
+const PARTS_MAX: usize = 4;
 
 /// The files by number. A reader holds the lock from before it finds a pointer until it has the
 /// value, so that the file is not removed in between.
@@ -47,8 +51,8 @@ pub(super) struct Files {
     pub(super) records: BTreeMap<u64, FileRecord>,
     /// Files whose records differ from those in the tree.
     changed: BTreeSet<u64>,
-    /// For the last file; `None` until it is needed.
-    compressor: Option<Compressor>,
+    /// For the last file, one for each part of a write; made when they are needed.
+    compressors: Vec<Compressor>,
     /// No file is full below this length. Unit: bytes.
     full_min: u64,
     /// What an interrupted flush has left is gone.
@@ -74,7 +78,7 @@ impl Files {
         }
         let open = Arc::new(RwLock::new(open));
         let changed = BTreeSet::new();
-        Ok(Self { dir, open, records, changed, compressor: None, full_min, is_tidy: false })
+        Ok(Self { dir, open, records, changed, compressors: Vec::new(), full_min, is_tidy: false })
     }
 
     /// Moves the values of these rows to a file, and leaves pointers in their place.
@@ -83,19 +87,20 @@ impl Files {
             Some((number, record)) if record.len < self.full_len() => *number,
             _ => self.begin_file()?,
         };
-        let compressor = match &mut self.compressor {
-            Some(compressor) => compressor,
-            none => {
-                let made = self.open.read()[&number]
-                    .dictionary()
-                    .and_then(|it| Compressor::new(&it.bytes));
-                none.insert(made.map_err(failure("write", &self.dir, number))?)
-            }
-        };
+        let bytes: usize = rows.iter().map(|(_, value)| value.len()).sum();
+        let parts = (bytes / PART_BYTES).clamp(1, PARTS_MAX);
+        while self.compressors.len() < parts {
+            let made =
+                self.open.read()[&number].dictionary().and_then(|it| Compressor::new(&it.bytes));
+            self.compressors.push(made.map_err(failure("write", &self.dir, number))?);
+        }
         let split: Vec<_> = rows.iter().map(|(key, value)| (key, SplitRow::of(value))).collect();
         // Compressed first, so that readers wait only for the copying.
-        let compressed: Vec<_> =
-            split.iter().map(|(_, row)| compressor.compress(row.moved(), row.checksum())).collect();
+        let parts = split.par_chunks(split.len().div_ceil(parts)).zip(&mut self.compressors);
+        let compressed = parts.flat_map_iter(|(rows, compressor)| {
+            rows.iter().map(|(_, row)| compressor.compress(row.moved(), row.checksum()))
+        });
+        let compressed: Vec<_> = compressed.collect();
         let record = self.records.get_mut(&number).expect("it is the last one");
         let mut open = self.open.write();
         let file = open.get_mut(&number).expect("each record has its file");
@@ -191,7 +196,7 @@ impl Files {
         self.records.insert(number, FileRecord { len: file.len(), ..FileRecord::default() });
         self.open.write().insert(number, file);
         self.changed.insert(number);
-        self.compressor = None;
+        self.compressors.clear();
         number
     }
 
@@ -271,7 +276,7 @@ impl Files {
     /// Removes a file that the tree on disk does not name.
     fn remove(&mut self, number: u64) {
         if self.records.last_key_value().is_some_and(|(last, _)| *last == number) {
-            self.compressor = None;
+            self.compressors.clear();
         }
         self.records.remove(&number);
         let file = self.open.write().remove(&number);
