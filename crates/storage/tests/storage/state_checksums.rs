@@ -53,7 +53,7 @@ fn a_damaged_value_is_not_sent() {
     // A wrong checksum of the stored bytes is harmless, because the row has one of its own.
     for (from_end, is_sent) in [(1, true), (11, false), (20, false), (200, false)] {
         let mut fixture = Fixture::new();
-        let numbers = Vec::from_iter((0..2000).map(|number| number.to_string()));
+        let numbers = Vec::from_iter((0..2000).map(|number| format!("the number {number}")));
         fixture.ok(put_op("key", &numbers.join(" ")));
         fixture.store.take().unwrap().shutdown();
         let name = std::thread::current().name().unwrap().to_owned();
