@@ -3,6 +3,9 @@
 
 use std::fmt::Write as _;
 
+use icu_properties::CodePointMapData;
+use icu_properties::props::{GeneralCategory, GeneralCategoryGroup};
+
 /// Formats bytes as Go's `%q`.
 pub(super) fn quote(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() + 2);
@@ -37,12 +40,8 @@ fn quote_char(text: &mut String, c: char) {
 }
 
 fn is_printable(c: char) -> bool {
-    if c.is_ascii() {
-        return !c.is_ascii_control();
-    }
-    // Rust also escapes a combining character at the start of a string, although it can be printed.
-    // The letter before it prevents that.
-    format!("a{c}").escape_debug().nth(1) == Some(c)
+    let hidden = GeneralCategoryGroup::Other.union(GeneralCategoryGroup::Separator);
+    c == ' ' || !hidden.contains(CodePointMapData::<GeneralCategory>::new().get(c))
 }
 
 /// Reads a string in double quotes or backquotes at the start of a text, as Go's `%q` does. Returns
