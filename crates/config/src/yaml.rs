@@ -142,9 +142,6 @@ impl<'a> Reader<'a> {
         if let Some((line, _)) = near().find(|(_, text)| text.trim_end().ends_with(" *")) {
             return format!("line {line}: write \"*\" with quotes");
         }
-        if let Some((line, _)) = near().find(|(_, text)| text.contains(":\t")) {
-            return format!("line {line} has a tab after the colon; write a space there");
-        }
         format!("line {line}: {}", error.info())
     }
 

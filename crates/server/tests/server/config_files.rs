@@ -124,6 +124,11 @@ fn discovery_is_read_as_etcd_nests_it_and_flat() {
 }
 
 #[test]
+fn a_tab_after_the_colon_is_a_space() {
+    assert_eq!(from_text("name:\tm\n").config.name, "m");
+}
+
+#[test]
 fn a_file_needs_no_urls_to_advertise() {
     let config = from_text("listen-client-urls: http://127.0.0.1:2379\n").config;
     assert_eq!(config.advertise_client_urls[0].to_string(), "http://localhost:2379");
@@ -132,8 +137,7 @@ fn a_file_needs_no_urls_to_advertise() {
 
 #[test]
 fn refused_files_name_the_line_and_the_way_out() {
-    let cases: [(&[u8], &[&str]); 13] = [
-        (b"name:\tm\n", &["line 1 has a tab after the colon"]),
+    let cases: [(&[u8], &[&str]); 12] = [
         (b"name: m\npeer-transport-security:\n\tcert-file: c\n", &["line 3 begins with a tab"]),
         (b"name: m\n# f\xfcr\n", &["line 2 is not UTF-8"]),
         (
