@@ -31,6 +31,11 @@ impl Node {
         let deadline = tokio::time::Instant::now() + inner.timeout;
         let mut status = inner.status.clone();
         let mut may_be_made = false;
+        if status.borrow().leader.is_some_and(|leader| leader != inner.member_id) {
+            // A follower may lack the same change of an earlier caller, and would take it for this one.
+            let _else_the_leader_decides =
+                tokio::time::timeout(inner.election_timeout, self.read_barrier()).await;
+        }
         let is_open = is_open(&request, &inner.reader);
         let index = loop {
             let (leader, is_leader) = {
