@@ -496,7 +496,8 @@ impl Target for Member {
             // Detect a peer that disappeared without closing the connection, even if no calls are
             // made. By default, the calls that each member makes once a second save the pings.
             .http2_keep_alive_interval(election_timeout * 5 / 4)
-            .keep_alive_timeout(election_timeout)
+            // On a long line, one lost packet delays the answer by more than an election timeout.
+            .keep_alive_timeout(election_timeout * 3)
             .keep_alive_while_idle(true);
         let _entered = self.peers.runtime.enter();
         let peers = Arc::clone(&self.peers);

@@ -64,9 +64,10 @@ impl Timing {
         self.election_timeout
     }
 
-    /// After this silence, the connection counts as broken.
+    /// After this silence, the connection counts as broken. It outlasts lost packets on a long line, where a
+    /// new connection would take seconds, and needs a name server.
     fn timeout(&self) -> Duration {
-        self.election_timeout * 2
+        self.election_timeout * 3
     }
 
     fn ticks(&self, period: Duration) -> Pin<Box<impl Stream<Item = ()> + Send + use<>>> {

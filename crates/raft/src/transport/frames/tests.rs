@@ -174,7 +174,7 @@ async fn a_lost_connection_or_receiver_is_a_failure_and_no_end() {
         sleep(Duration::from_millis(1)).await;
         let begun = Instant::now();
         assert!(matches!(echo.call().await, Some(Err(_))));
-        assert!(begun.elapsed() <= 3 * ELECTION_TIMEOUT);
+        assert!(begun.elapsed() <= 4 * ELECTION_TIMEOUT);
     }
 }
 
@@ -183,7 +183,7 @@ async fn a_connection_that_passes_only_replies_is_a_failure() {
     let mut echo = Echo::moved(Duration::ZERO).await;
     echo.stall_requests.notify_one();
     sleep(Duration::from_millis(1)).await;
-    assert!(matches!(timeout(5 * ELECTION_TIMEOUT, echo.call()).await, Ok(Some(Err(_)))));
+    assert!(matches!(timeout(7 * ELECTION_TIMEOUT, echo.call()).await, Ok(Some(Err(_)))));
 }
 
 #[tokio::test(start_paused = true)]
