@@ -79,6 +79,8 @@ impl Certs {
         ca: &Issuer<'_, KeyPair>,
     ) -> Result<(), Box<dyn std::error::Error>> {
         let mut params = named(&format!("kelson lab {whose}"), &names(whose), lifetime)?;
+        // Strict verification, which is Python's default, demands it.
+        params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if whose != "client" {
