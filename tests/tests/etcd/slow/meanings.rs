@@ -218,10 +218,12 @@ async fn serve(channel: &tonic::transport::Channel) {
 }
 
 /// An etcd that returns may publish itself before the leader makes the snapshot for it. It then never
-/// applies that entry, counts the proposal as failed, and retries.
-fn discount_publication_retries(scrape: &mut Scrape) {
+/// applies that entry, counts the proposal as failed, and retries. It also counts a peer twice that was active
+/// before the snapshot.
+fn discount_repeats(scrape: &mut Scrape) {
     for (series, value) in scrape {
-        if series.contains("ClusterMemberAttrSet") {
+        if series.contains("ClusterMemberAttrSet") || family(series) == "etcd_network_active_peers"
+        {
             *value = value.min(1.0);
         } else if family(series) == "etcd_server_proposals_failed_total" {
             *value = 0.0;
@@ -299,7 +301,7 @@ async fn observe(binary: &Path) -> Observed {
     experiment.wait_for(0, &active(0, 2), |value| value == 1.0);
     experiment.wait_for(0, "etcd_network_snapshot_send_success{}", |sent| sent > 0.0);
     experiment.wait_for(2, "etcd_network_snapshot_receive_success{}", |received| received > 0.0);
-    experiment.wait_for(2, &active(2, 1), |value| value == 1.0);
+    experiment.wait_for(2, &active(2, 1), |value| value >= 1.0);
     // A member publishes itself after its start, and gauges follow within a second.
     tokio::time::sleep(Duration::from_secs(3)).await;
     experiment.note("3 back through a snapshot", &[0, 2]);
@@ -307,7 +309,7 @@ async fn observe(binary: &Path) -> Observed {
     for (_, scrape) in experiment.scrapes.range_mut("3".to_owned()..) {
         scrape.retain(|series, _| !series.contains("_peer_") || !series.contains("_bytes_"));
         if binary == etcd_binary() {
-            discount_publication_retries(scrape);
+            discount_repeats(scrape);
         }
     }
 
