@@ -12,7 +12,9 @@ const giveUp = setTimeout(() => fail(new Error("not done after 300 s")), 300_000
 
 const authority = process.env.CACERT;
 const credentials = authority && { rootCertificate: readFileSync(authority) };
-const connect = (auth) => new Etcd3({ hosts: process.env.ENDPOINT, credentials, auth });
+// grpc-js sends the host as the server name of TLS, and Node.js refuses an address there.
+const hosts = process.env.ENDPOINT.replace("127.0.0.1", "localhost");
+const connect = (auth) => new Etcd3({ hosts, credentials, auth });
 
 function fail(error) {
   console.error(error.stack ?? error);

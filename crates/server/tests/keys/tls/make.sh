@@ -6,7 +6,7 @@ set -eu
 cd "$(dirname "$0")"
 days=36500
 openssl ecparam -name secp384r1 -genkey -noout -out ca.key
-openssl req -x509 -new -key ca.key -days $days -subj "/CN=authority" -out ca.crt
+openssl req -x509 -new -key ca.key -days $days -subj "/CN=authority" -addext keyUsage=critical,keyCertSign,cRLSign -out ca.crt
 
 issue() { # NAME HASH EXTENSIONS, the key on standard input
     cat >"$1.key"
