@@ -29,10 +29,10 @@ fn setup(image: &Image) -> MemberSetup {
     MemberSetup { data_dir: Some(image.mount_point().join("data")), ..MemberSetup::default() }
 }
 
-/// Fills a file system until only `bytes` are free. Returns the file that takes up the space.
+/// Fills a file system until a member can write only `bytes`, with the blocks that ext4 keeps for root. Returns
+/// the file that takes up the space.
 fn leave(image: &Image, bytes: u64) -> PathBuf {
-    let stat = rustix::fs::statvfs(image.mount_point()).expect("it is mounted");
-    let taken = (stat.f_bavail * stat.f_frsize).saturating_sub(bytes);
+    let taken = free(&image.mount_point()).saturating_sub(bytes);
     let path = image.mount_point().join("filler");
     let file = std::fs::File::create(&path).expect("make the filler");
     let flags = rustix::fs::FallocateFlags::empty();
@@ -338,8 +338,7 @@ fn small_volumes_are_used() {
 }
 
 fn free(dir: &Path) -> u64 {
-    let stat = rustix::fs::statvfs(dir).expect("it is mounted");
-    stat.f_bavail * stat.f_frsize
+    kelson_storage::DiskSpace::of(dir).expect("it is mounted").free_bytes
 }
 
 /// Writes that were under way when the quota was reached got its error, and were applied all the same.
