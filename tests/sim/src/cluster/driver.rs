@@ -245,7 +245,9 @@ impl Driver {
         }
         self.say(&format!("m{member} is down"));
         self.sim.crash(name(member));
-        let replaced = fs::remove_dir_all(&dir).and_then(|()| fs::rename(&copy, &dir));
+        // A member that waits to join has no directory yet.
+        let removed = if dir.exists() { fs::remove_dir_all(&dir) } else { Ok(()) };
+        let replaced = removed.and_then(|()| fs::rename(&copy, &dir));
         replaced.unwrap_or_else(|error| panic!("replace {}: {error}", dir.display()));
         self.world.slots[member].lock().disk = LogDisk::new(disk, lies(self.world.run.flaw));
         if is_power {

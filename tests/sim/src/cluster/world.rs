@@ -164,7 +164,10 @@ async fn start(world: &Arc<World>, member: usize) -> Option<(Node, Reader)> {
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
             Err(error) if error.is_data_loss() && world.slots[member].lock().has_lost => {
-                world.history.lock().say(&format!("m{member} refuses: {error}"));
+                // The directory has a random name, and a seed must always give the same trace.
+                let dir = world.slots[member].lock().dir.display().to_string();
+                let refusal = error.to_string().replace(&dir, "DIR");
+                world.history.lock().say(&format!("m{member} refuses: {refusal}"));
                 world.slots[member].lock().refusal = Some(error.to_string());
                 return None;
             }
