@@ -7,7 +7,7 @@ use crate::groups::Groups;
 const QUARTERS: u64 = 3;
 /// What the process takes without data or clients, with the least sizes of its queues and caches.
 const BASE_BYTES: u64 = 64 << 20;
-/// The part of the rest for keys, leases and the room to delete them, in eighths.
+/// The part of the rest for keys and leases, in eighths.
 const KEYS_EIGHTHS: u64 = 5;
 /// Keys keep this part of any limit.
 const KEYS_PART_MIN: u64 = 4;

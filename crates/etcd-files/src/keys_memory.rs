@@ -4,9 +4,7 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
-use kelson_storage::hooks::{
-    KEY_BYTES, KEY_SET_BYTES, LEASE_BYTES, history_memory, key_memory, key_value_of,
-};
+use kelson_storage::hooks::{KEY_SET_BYTES, LEASE_BYTES, history_memory, key_memory, key_value_of};
 use kelson_storage::put_memory;
 
 use super::database::Database;
@@ -42,11 +40,8 @@ impl Database {
                 let key = sample.entry(hash).or_default();
                 key.revisions += 1;
                 key.is_live = !found.tombstone;
-                key.memory = match (key.is_live, kv.lease) {
-                    (false, _) => KEY_BYTES + kv.key.len() as i64,
-                    (true, 0) => put_memory(&kv.key),
-                    (true, _) => put_memory(&kv.key) + key_memory(&kv.key),
-                };
+                let in_lease = if kv.lease == 0 { 0 } else { key_memory(&kv.key) };
+                key.memory = put_memory(&kv.key, found.kv.len()) + in_lease;
             }
             Ok(())
         });

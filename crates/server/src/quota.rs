@@ -66,7 +66,7 @@ pub(crate) fn put_cost(request: &PutRequest, size_of: &impl Fn(&[u8]) -> usize) 
     let old = if request.ignore_value { size_of(&request.key) } else { 0 };
     let bytes = (KEY_OVERHEAD + request.key.len() + request.value.len() + old) as i64;
     let kept = KEPT_COPIES * old as i64;
-    Cost { bytes, memory: put_memory(&request.key) + kept, kept }
+    Cost { bytes, memory: put_memory(&request.key, bytes as usize) + kept, kept }
 }
 
 /// A transaction costs as much as its more expensive branch.

@@ -28,7 +28,6 @@ pub use crate::base::types::{RESTORE_MARK, WINDOW_END, etcd_mark};
 pub use crate::build::{BuildError, REVISION_MAX, RowReceiver, StateBuilder, is_possible};
 pub use crate::mvcc::apply::TTL_MAX;
 use crate::mvcc::auth::check::{check_command, check_keys};
-pub use crate::mvcc::costs::KEY_BYTES;
 pub use crate::mvcc::hash::is_hashed;
 pub use crate::mvcc::index::history_memory;
 pub use crate::mvcc::lease::{KEY_SET_BYTES, LEASE_BYTES, key_memory};

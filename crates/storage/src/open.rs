@@ -176,6 +176,9 @@ impl SoundState {
         sync_dir(&state_dir.path)?;
         sync_dir(state_dir.path.parent().unwrap_or(Path::new(".")))?;
         remove_superseded(&state_dir, &recovered.dir);
+        let unwritten =
+            |error| OpenError::io("write", &state_dir.path, std::io::Error::other(error));
+        recovered.drop_unfinished_entry().map_err(unwritten)?;
         if user == Use::Member {
             recovered = recovered.convert(&state_dir)?;
         }

@@ -43,7 +43,7 @@ const CLUSTER_VERSION: &[u8] = b"mcluster_version";
 const SCHEDULED: &[u8] = b"mcompact_scheduled";
 const FINISHED: &[u8] = b"mcompact_finished";
 pub(crate) const SCHEMA: &[u8] = b"mschema";
-const TALLY: &[u8] = b"mtally";
+pub(super) const TALLY: &[u8] = b"mtally";
 const CHAIN: &[u8] = b"mchain";
 pub(super) const INSTALLED: &[u8] = b"minstalled";
 const AUTH_ENABLED: &[u8] = b"mauth_enabled";
@@ -52,6 +52,9 @@ const AUTH_REVISION: &[u8] = b"mauth_revision";
 /// Version of the format that this module defines. A state with a higher version is not opened. Version 1 had
 /// no hash chain, version 2 no users and roles, version 3 no value files.
 pub(crate) const SCHEMA_VERSION: u32 = 4;
+/// The version of a checkpoint within an entry, which earlier releases would take for damage. The next
+/// checkpoint has `SCHEMA_VERSION` again.
+pub(crate) const SCHEMA_WITHIN_ENTRY: u32 = 5;
 
 /// Length of the checksum after each payload.
 const CHECKSUM_LEN: usize = 4;
@@ -114,6 +117,16 @@ pub(crate) fn row_key(key: RevisionKey, tombstone: bool) -> Vec<u8> {
 /// The key range of all rows from a revision on.
 pub(crate) fn rows_from(from: RevisionKey) -> Range<Vec<u8>> {
     row_key(from, false)..vec![ROW + 1]
+}
+
+/// The key range of the rows that do not count, if the pair `TALLY` has this value. See
+/// [`Tables::unfinished_after`].
+pub(super) fn unfinished_rows(tally: Option<Bytes>) -> Range<Vec<u8>> {
+    let mut tables = Tables::default();
+    // Whoever reads the tables reports a damaged pair.
+    let _ = tally.map(|value| tables.add_pair(TALLY, &value));
+    let after = |main: i64| rows_from(RevisionKey { main: main.saturating_add(1), sub: 0 });
+    tables.unfinished_after.map(after).unwrap_or_default()
 }
 
 /// The key range of all tables except the rows.
@@ -278,6 +291,19 @@ pub(crate) fn encode_checkpoint(applied: LogId, chain: HashChain, tally: Tally) 
     ]
 }
 
+/// The same while only some rows of the next entry are written. The rows after `revision` are those, and `tally`
+/// lacks them.
+pub(crate) fn encode_checkpoint_within_entry(
+    applied: LogId,
+    chain: HashChain,
+    (revision, tally): (i64, Tally),
+) -> [Pair; 4] {
+    let [applied, chain, ..] = encode_checkpoint(applied, chain, tally);
+    let payload = [&encode_two(tally.rows, tally.sum)[..], &revision.to_be_bytes()].concat();
+    let tally = (TALLY.to_vec(), with_checksum(TALLY, &payload));
+    [applied, chain, encode_schema(SCHEMA_WITHIN_ENTRY), tally]
+}
+
 /// The pair that names the format version.
 pub(crate) fn encode_schema(version: u32) -> Pair {
     (SCHEMA.to_vec(), with_checksum(SCHEMA, &version.to_be_bytes()))
@@ -384,6 +410,8 @@ pub struct Tables {
     pub schema: Option<u32>,
     /// The number and the checksum of the rows.
     pub tally: Tally,
+    /// The rows after this revision belong to an entry that was written in part, and do not count.
+    pub unfinished_after: Option<i64>,
     /// `None` in a state with format version 1.
     pub chain: Option<HashChain>,
     /// Position at which the state was last received from another member; (0, 0) = never.
@@ -455,8 +483,12 @@ impl Tables {
             FINISHED => self.finished_compaction = Some(i64::from_be_bytes(array(payload)?)),
             SCHEMA => self.schema = Some(u32::from_be_bytes(array(payload)?)),
             TALLY => {
-                let [rows, sum] = decode_two(payload)?;
+                let (tally, revision) = payload.split_at_checked(16).ok_or(Malformed::Value)?;
+                let [rows, sum] = decode_two(tally)?;
                 self.tally = Tally { rows, sum };
+                if !revision.is_empty() {
+                    self.unfinished_after = Some(i64::from_be_bytes(array(revision)?));
+                }
             }
             INSTALLED => self.installed = decode_log_id(payload)?,
             CHAIN => self.chain = Some(decode_chain(payload)?),

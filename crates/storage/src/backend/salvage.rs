@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use super::dir::make_dir;
 use super::engine::mend::copy_mended;
 use super::engine::sled::{SledBackend, leaf_keys};
 use super::engine::watchdog::Watchdog;
-use super::engine::{EngineError, Pair};
+use super::engine::{Backend, EngineError, Pair};
 use super::generation::{StateDir, current_generation, first_generation, make_current, sync_tree};
 use super::keys::{self, Tables, Tally};
 use super::recover::all_generations;
@@ -62,7 +62,7 @@ pub fn salvage_state(from: &Path, to: &Path) -> Result<Option<Salvaged>, OpenErr
     let mut reading = Reading::new(&damaged);
     reading.read_all(scratch.path(), &mut |pairs| copy.put(pairs).map_err(unwritten))?;
     let Reading { mut waiting, tables, tally, mut salvaged, .. } = reading;
-    if tables.schema.is_none_or(|schema| schema > keys::SCHEMA_VERSION) {
+    if tables.schema.is_none_or(|schema| schema > keys::SCHEMA_WITHIN_ENTRY) {
         return Err(lost_tables(&damaged, "it has no checkpoint of a known format"));
     }
     salvaged.unknown_rows = tables.tally.rows.saturating_sub(tally.rows);
@@ -106,6 +106,8 @@ struct Reading<'a> {
     waiting_bytes: usize,
     tables: Tables,
     tally: Tally,
+    /// See `keys::unfinished_rows`.
+    unfinished: Range<Vec<u8>>,
     /// The last key that was read.
     last: Vec<u8>,
     revision: i64,
@@ -121,6 +123,7 @@ impl<'a> Reading<'a> {
             waiting_bytes: 0,
             tables: Tables::default(),
             tally: Tally::default(),
+            unfinished: Range::default(),
             last: Vec::new(),
             revision: 0,
             salvaged: Salvaged::default(),
@@ -146,6 +149,8 @@ impl<'a> Reading<'a> {
         let mut from = Vec::new();
         let mut attempt = 0;
         let mut tree = SledBackend::open_through(&mended, &scratch.join("0")).map_err(failed)?;
+        let tally = watchdog.watch("get", || tree.get(keys::TALLY)).map_err(failed)?;
+        self.unfinished = keys::unfinished_rows(tally);
         loop {
             let mut taken = Ok(());
             let mut is_full = false;
@@ -191,7 +196,7 @@ impl<'a> Reading<'a> {
 
     fn take(&mut self, key: &[u8], stored: &[u8]) -> Result<(), OpenError> {
         key.clone_into(&mut self.last);
-        if keys::is_file(key) {
+        if keys::is_file(key) || self.unfinished.contains(&self.last) {
             return Ok(());
         }
         if !keys::is_row(key) {

@@ -20,7 +20,7 @@ pub struct Options {
     pub slow_apply: Duration,
     /// Memory for recent revisions, which serve watchers; older ones are read from disk.
     pub recent_bytes: usize,
-    /// Memory for keys, their revisions, leases, and the room to delete all of them. The newest values get
+    /// Memory for keys, their revisions and leases. The newest values get
     /// what is left; the others are read from disk. Unit: bytes.
     pub keys_bytes: i64,
     /// Values also leave memory while they and the keys take more than this. Unit: bytes.

@@ -11,37 +11,26 @@ use triomphe::ThinArc;
 
 use super::address::Address;
 
-/// A row in memory with its revision. The allocation is 32 bytes larger than the row. Clones share
-/// it; a handle takes 8 bytes.
-#[derive(Clone, Debug)]
-pub(crate) struct SharedRow(ThinArc<Head, u8>);
+/// What the allocation of a row has before it: a count, a length and the place of an address. Unit: bytes.
+pub(crate) const HEAD_BYTES: usize = 24;
 
-#[derive(Debug)]
-struct Head {
-    revision: i64,
-    /// Where the value is, if the row lacks it.
-    address: Option<Box<Address>>,
-}
+/// A row in memory, and where its value is if it lacks that. Clones share it; a handle takes 8 bytes.
+#[derive(Clone, Debug)]
+pub(crate) struct SharedRow(ThinArc<Option<Box<Address>>, u8>);
 
 impl SharedRow {
     /// Copies a row into a new allocation.
-    pub(crate) fn new(revision: i64, row: &[u8]) -> Self {
-        Self(ThinArc::from_header_and_slice(Head { revision, address: None }, row))
+    pub(crate) fn new(row: &[u8]) -> Self {
+        Self(ThinArc::from_header_and_slice(None, row))
     }
 
     /// Copies a row that lacks its value, and adds the address of that.
     pub(crate) fn with_address(&self, address: Address) -> Self {
-        let head = Head { revision: self.revision(), address: Some(Box::new(address)) };
-        Self(ThinArc::from_header_and_slice(head, self))
+        Self(ThinArc::from_header_and_slice(Some(Box::new(address)), self))
     }
 
     pub(crate) fn address(&self) -> Option<&Address> {
-        self.0.header.header.address.as_deref()
-    }
-
-    /// The store revision that wrote the row.
-    pub(crate) fn revision(&self) -> i64 {
-        self.0.header.header.revision
+        self.0.header.header.as_deref()
     }
 }
 
@@ -100,7 +89,7 @@ pub(crate) struct RowFields<'a> {
 /// in memory as long as the row.
 pub(crate) fn encode(scratch: &mut Vec<u8>, fields: &RowFields<'_>) -> SharedRow {
     put_fields(scratch, fields);
-    SharedRow::new(fields.mod_revision, scratch)
+    SharedRow::new(scratch)
 }
 
 /// Copies a row without its value. The size of the whole row follows it.
@@ -119,13 +108,13 @@ pub(crate) fn without_value(
     };
     put_fields(scratch, &fields);
     scratch.extend_from_slice(&size(row).to_le_bytes());
-    SharedRow::new(row.revision(), scratch)
+    SharedRow::new(scratch)
 }
 
 /// What [`without_value`] makes, from a row that lacks its value already. `size` is that of the whole row.
-pub(crate) fn with_size(revision: i64, row: &[u8], size: usize) -> SharedRow {
+pub(crate) fn with_size(row: &[u8], size: usize) -> SharedRow {
     let size = u32::try_from(size).unwrap_or(SIZE_MAX).min(SIZE_MAX);
-    SharedRow::new(revision, &[row, &size.to_le_bytes()].concat())
+    SharedRow::new(&[row, &size.to_le_bytes()].concat())
 }
 
 /// Splits what `without_value` has made into the row and the size of the whole row.
@@ -145,10 +134,15 @@ fn put_fields(scratch: &mut Vec<u8>, fields: &RowFields<'_>) {
 }
 
 /// Encodes the row of a deletion, which contains only the key.
-pub(crate) fn encode_tombstone(scratch: &mut Vec<u8>, key: &[u8], revision: i64) -> SharedRow {
+pub(crate) fn encode_tombstone(scratch: &mut Vec<u8>, key: &[u8]) -> SharedRow {
     scratch.clear();
     put_bytes(scratch, KEY, key);
-    SharedRow::new(revision, scratch)
+    SharedRow::new(scratch)
+}
+
+/// The size of what [`encode_tombstone`] makes.
+pub(crate) fn tombstone_size(key: &[u8]) -> u32 {
+    1 + prost::length_delimiter_len(key.len()) as u32 + size(key)
 }
 
 fn put_bytes(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
@@ -272,7 +266,7 @@ mod tests {
                 RowFields { key, value, create_revision: 2, mod_revision: 300, version: 7, lease };
             let row = encode(&mut Vec::new(), &fields);
             assert_eq!(row.as_ref(), kv.encode_to_vec().as_slice());
-            assert_eq!((row.revision(), leading_key(&row)), (300, key));
+            assert_eq!(leading_key(&row), key);
             assert_eq!(key_value_of(&share(&row)), Some(kv));
         }
     }

@@ -366,11 +366,13 @@ mod tests {
 
     use super::*;
     use crate::base::row;
+    use crate::base::types::RevisionKey;
 
     type Model = BTreeMap<Vec<u8>, (i64, bool)>;
 
     fn entry(key: &[u8], main: i64, live: bool) -> IndexEntry {
-        IndexEntry::new(row::encode_tombstone(&mut Vec::new(), key, main), 0, !live)
+        let at = RevisionKey { main, sub: 0 };
+        IndexEntry::new(row::encode_tombstone(&mut Vec::new(), key), at, !live)
     }
 
     fn put(blocks: &mut Blocks, entry: IndexEntry) {

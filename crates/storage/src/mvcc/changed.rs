@@ -36,21 +36,23 @@ pub struct PreviousRows {
 }
 
 impl Reader {
-    /// Whether no key of a range has changed from revision `from` on. False if that is compacted.
+    /// Whether no key of a range has changed from revision `from` on. False if the index cannot tell.
     pub fn is_unchanged(&self, key: &Bytes, range_end: &Bytes, from: i64) -> bool {
         let span = KeySpan::new(key, range_end);
         let is_changed = span.bounds(None).is_some_and(|bounds| {
-            self.state.loaded_index().range_since(bounds, from).any(|entry| entry.main() >= from)
+            let index = self.state.loaded_index();
+            !index.has_changes_from(from)
+                || index.range_since(bounds, from).any(|entry| entry.main() >= from)
         });
         !is_changed && from >= self.compacted()
     }
 
-    /// Whether a revision has changed a key of a range. True if its rows may be gone. Blocking.
+    /// Whether a revision has changed a key of a range. True if the index cannot tell. Blocking.
     pub fn is_changed_at(&self, key: &Bytes, range_end: &Bytes, revision: i64) -> bool {
         let span = KeySpan::new(key, range_end);
         let is_unchanged = walk_changes(&self.state, &span, revision, |index, _, changed| {
             let mut firsts = changed.iter().filter_map(|it| index.rows_since(it, revision).next());
-            firsts.all(|(at, ..)| at.main > revision)
+            index.has_changes_from(revision) && firsts.all(|(at, ..)| at.main > revision)
         });
         !is_unchanged || self.state.compaction.check_present(revision).is_err()
     }
@@ -132,7 +134,7 @@ impl Reader {
     }
 
     /// As [`Reader::bounded_changes`], for ranges given as key and range end. Returns `None` if more than
-    /// `keys_max` keys have changed.
+    /// `keys_max` keys have changed, or if only the disk has the changes of `from`.
     ///
     /// # Errors
     /// As [`Reader::changes`].
@@ -165,7 +167,7 @@ impl Reader {
                     }
                 }
                 keys += changed.len();
-                keys <= keys_max
+                keys <= keys_max && index.has_changes_from(from)
             })
         });
         self.state.compaction.check_readable(from)?;

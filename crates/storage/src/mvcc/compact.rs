@@ -85,6 +85,7 @@ fn compact(state: &State, revision: i64, epoch: u64, throttle: CompactionThrottl
     let mut removed_rows = RemovedRows::new();
     let mut after: Option<Box<[u8]>> = None;
     loop {
+        let mut is_last = false;
         let persister = {
             let mut index = state.index.write();
             if state.compaction.epoch() != epoch {
@@ -99,12 +100,14 @@ fn compact(state: &State, revision: i64, epoch: u64, throttle: CompactionThrottl
                 return false;
             }
             let step = Instant::now();
-            after = index.compact(revision, after.as_deref(), STEP, &mut removed_rows);
+            if !index.compact_lone_deletions(revision, STEP, &mut removed_rows) {
+                after = index.compact(revision, after.as_deref(), STEP, &mut removed_rows);
+                is_last = after.is_none();
+            }
             state.times.index_compaction.add(step.elapsed());
             // Belongs to this index, because the index lock is held.
             state.persister()
         };
-        let is_last = after.is_none();
         if is_last || removed_rows.len() >= SORTED_ROWS {
             removed_rows.sort_unstable();
             if !remove_in_slices(state, &persister, &removed_rows, revision, is_last, throttle) {

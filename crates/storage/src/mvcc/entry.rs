@@ -1,8 +1,10 @@
-//! What the index keeps in memory for one key: the newest row and its sub-revision. The value of a
-//! row can leave memory once a checkpoint has it; everything else stays.
+//! What the index keeps in memory for one key: the newest row and its revision. The value of a row can leave
+//! memory once a checkpoint has it; everything else stays. A deletion keeps the row that it replaces, so
+//! deleting all keys takes no more memory.
 
 use kelson_api::mvccpb::KeyValue;
 
+use super::costs::{ADDRESS_BYTES, entry_memory, put_memory};
 use crate::base::address::Address;
 use crate::base::handle::Wait;
 use crate::base::row::{self, ParsedRow, SharedRow};
@@ -10,8 +12,11 @@ use crate::base::types::RevisionKey;
 
 /// History slot of an entry that has no history.
 pub(super) const NO_HISTORY: u32 = 0;
+/// In place of a history slot: the row of this deletion is the only older revision, and the other bits are its
+/// sub-revision.
+const ROW_IS_HISTORY: u32 = 1 << 31;
 
-/// The row is a deletion.
+/// The entry is a deletion.
 const TOMBSTONE: u32 = 1;
 /// The row lacks its value.
 const UNLOADED: u32 = 2;
@@ -20,21 +25,14 @@ const LOCATED: u32 = 4;
 /// Number of these flags.
 const FLAGS: u32 = 3;
 
-/// Memory of an entry in addition to the bytes of its row: the entry, its tag, the head of the row's
-/// allocation, and what an allocation leaves unused. Unit: bytes.
-const ENTRY_BYTES: i64 = 64;
-const ADDRESS_BYTES: usize = size_of::<Address>();
-/// A value leaves memory only if it is at least this part of its row.
-const VALUE_PART: usize = 4;
-
-/// The newest revision of one key. It takes 16 bytes plus the row, which contains the key and the
-/// revision.
+/// The newest revision of one key. It takes 24 bytes plus the row, which contains the key.
 #[derive(Clone, Debug)]
 pub(crate) struct IndexEntry {
     /// Without its value if `UNLOADED` is set; see `row::without_value`.
     row: SharedRow,
-    /// Number of the entry's history slot in the index.
-    pub(super) history: u32,
+    main: i64,
+    /// Number of the entry's history slot in the index, or see `ROW_IS_HISTORY`.
+    history: u32,
     sub_and_flags: u32,
 }
 
@@ -42,18 +40,50 @@ impl IndexEntry {
     /// Highest sub-revision that an entry can store.
     pub(crate) const SUB_MAX: i64 = (u32::MAX >> FLAGS) as i64;
 
-    /// Creates an entry from a row that starts with its key. `sub` is the sub-revision.
-    pub(crate) fn new(row: SharedRow, sub: i64, tombstone: bool) -> Self {
-        let sub = u32::try_from(sub).expect("a revision has fewer than 2^29 changes");
+    /// Creates an entry from a row that starts with its key.
+    pub(crate) fn new(row: SharedRow, at: RevisionKey, tombstone: bool) -> Self {
+        let sub = u32::try_from(at.sub).expect("a revision has fewer than 2^29 changes");
         let flags = if tombstone { TOMBSTONE } else { 0 };
-        Self { row, history: NO_HISTORY, sub_and_flags: sub << FLAGS | flags }
+        Self { row, main: at.main, history: NO_HISTORY, sub_and_flags: sub << FLAGS | flags }
     }
 
     /// An entry whose value is only on disk. `row` comes from `row::with_size`.
-    pub(super) fn unloaded(row: SharedRow, sub: i64, tombstone: bool) -> Self {
-        let mut entry = Self::new(row, sub, tombstone);
+    pub(super) fn unloaded(row: SharedRow, at: RevisionKey, tombstone: bool) -> Self {
+        let mut entry = Self::new(row, at, tombstone);
         entry.sub_and_flags |= UNLOADED;
         entry
+    }
+
+    /// The deletion of this key. If `is_only` and [`Self::row_as_history`] finds the revision that it replaces,
+    /// the deletion needs no history slot.
+    pub(super) fn deleted(&self, at: RevisionKey, is_only: bool, scratch: &mut Vec<u8>) -> Self {
+        let mut kept = self.clone();
+        if kept.is_loaded() {
+            kept.unload(scratch);
+        }
+        let mut entry = Self::new(kept.row, at, true);
+        entry.sub_and_flags |= kept.sub_and_flags & (UNLOADED | LOCATED);
+        if is_only && self.is_live() && self.fields().mod_revision == self.main {
+            entry.history = ROW_IS_HISTORY | self.sub();
+        }
+        entry
+    }
+
+    /// The position and the size of the row, if it is the only older revision of a deleted key.
+    pub(super) fn row_as_history(&self) -> Option<(RevisionKey, u32)> {
+        (self.history & ROW_IS_HISTORY != 0).then(|| {
+            let sub = i64::from(self.history & !ROW_IS_HISTORY);
+            (RevisionKey { main: self.fields().mod_revision, sub }, self.row_size())
+        })
+    }
+
+    pub(super) fn slot(&self) -> u32 {
+        if self.history & ROW_IS_HISTORY == 0 { self.history } else { NO_HISTORY }
+    }
+
+    pub(super) fn with_slot(self, slot: u32) -> Self {
+        assert!(slot < ROW_IS_HISTORY, "fewer than 2^31 keys have a history");
+        Self { history: slot, ..self }
     }
 
     pub(crate) fn key(&self) -> &[u8] {
@@ -72,7 +102,7 @@ impl IndexEntry {
     }
 
     pub(crate) fn main(&self) -> i64 {
-        self.row.revision()
+        self.main
     }
 
     pub(super) fn sub(&self) -> u32 {
@@ -115,18 +145,26 @@ impl IndexEntry {
         if self.sub_and_flags & LOCATED == 0 { 0 } else { ADDRESS_BYTES }
     }
 
-    /// Size of the row with its value.
+    /// Size of this revision on disk, with its value.
     pub(super) fn size(&self) -> u32 {
+        if self.is_live() { self.row_size() } else { row::tombstone_size(self.key()) }
+    }
+
+    fn row_size(&self) -> u32 {
         if self.is_loaded() { row::size(&self.row) } else { row::split_size(&self.row).1 }
     }
 
     /// Memory that the entry uses. Unit: bytes.
     pub(super) fn memory(&self) -> i64 {
-        memory(row::size(&self.row)) + self.address_bytes() as i64
+        entry_memory(self.row.len()) + self.address_bytes() as i64
     }
 
-    /// Size of the value or its address, if it can leave memory. Not worth it are values that are small next to
-    /// their keys.
+    /// The part of that which never leaves. Unit: bytes.
+    pub(super) fn lasting_memory(&self) -> i64 {
+        put_memory(self.key(), self.row_size() as usize)
+    }
+
+    /// The memory that the value or its address would free, if any.
     pub(super) fn unloadable_bytes(&self) -> Option<usize> {
         // Deletions and unloaded rows are recognized without reading the row, which would be a cache
         // miss.
@@ -136,19 +174,21 @@ impl IndexEntry {
         if !self.is_loaded() {
             return Some(ADDRESS_BYTES);
         }
-        let value = self.fields().value.len();
-        (value * VALUE_PART >= self.row.len()).then_some(value)
+        // The size of the row takes about the place of the value's tag and length.
+        let without = self.row.len() - self.fields().value.len() + size_of::<u16>();
+        usize::try_from(self.memory() - entry_memory(without)).ok().filter(|freed| *freed > 0)
     }
 
     /// What the whole row would add to the memory. Unit: bytes.
     pub(super) fn unloaded_bytes(&self) -> i64 {
-        if self.is_loaded() { 0 } else { memory(self.size()) - self.memory() }
+        let is_whole = self.is_loaded() || !self.is_live();
+        if is_whole { 0 } else { entry_memory(self.size() as usize) - self.memory() }
     }
 
     /// The same with an address in place of its value. A checkpoint must have the row.
     pub(super) fn located(&self, address: Address, scratch: &mut Vec<u8>) -> Self {
         let row = self.without_value(scratch).with_address(address);
-        Self { row, history: self.history, sub_and_flags: self.sub_and_flags | UNLOADED | LOCATED }
+        Self { row, sub_and_flags: self.sub_and_flags | UNLOADED | LOCATED, ..*self }
     }
 
     /// Takes the value out of memory, if that is worth it. A checkpoint must have the row.
@@ -163,14 +203,9 @@ impl IndexEntry {
         if self.is_loaded() {
             row::without_value(scratch, &self.row, &self.fields())
         } else {
-            SharedRow::new(self.main(), &self.row)
+            SharedRow::new(&self.row)
         }
     }
-}
-
-/// Memory of an entry whose row in memory has this size. Unit: bytes.
-pub(super) fn memory(row_size: u32) -> i64 {
-    i64::from(row_size) + ENTRY_BYTES
 }
 
 #[cfg(test)]
@@ -190,7 +225,8 @@ mod tests {
             version: 7,
             lease: -5,
         };
-        let mut entry = IndexEntry::new(row::encode(scratch, &fields), IndexEntry::SUB_MAX, false);
+        let at = RevisionKey { main: 300, sub: IndexEntry::SUB_MAX };
+        let mut entry = IndexEntry::new(row::encode(scratch, &fields), at, false);
         let whole = entry.clone();
         entry.unload(scratch);
         assert!(whole.is_loaded() && !entry.is_loaded());
@@ -198,25 +234,26 @@ mod tests {
             (entry.key(), entry.at(), entry.size()),
             (whole.key(), whole.at(), whole.size())
         );
-        assert_eq!(entry.memory(), whole.memory() - 300 - 3 + 4);
+        assert!(entry.memory() <= whole.memory() - 300);
         let expected = KeyValue { value: Bytes::new(), ..whole.key_value() };
         assert_eq!(entry.key_value(), expected);
         assert_eq!(entry.unloadable_bytes(), None);
     }
 
     #[test]
-    fn small_values_and_deletions_stay() {
+    fn values_that_free_nothing_and_deletions_stay() {
         let scratch = &mut Vec::new();
         let fields = row::RowFields {
             key: &[b'k'; 100],
-            value: &[b'v'; 20],
+            value: &[b'v'; 4],
             create_revision: 2,
             mod_revision: 3,
             version: 1,
             lease: 0,
         };
-        let small = IndexEntry::new(row::encode(scratch, &fields), 0, false);
-        let deletion = IndexEntry::new(row::encode_tombstone(scratch, b"key", 3), 0, true);
+        let at = RevisionKey { main: 3, sub: 0 };
+        let small = IndexEntry::new(row::encode(scratch, &fields), at, false);
+        let deletion = IndexEntry::new(row::encode_tombstone(scratch, b"key"), at, true);
         for mut entry in [small, deletion] {
             entry.unload(scratch);
             assert!(entry.is_loaded());

@@ -16,10 +16,14 @@ use super::feed::deletion;
 use super::index::IndexEntry;
 use super::reader::{Reader, client_error};
 use super::span::KeySpan;
+use super::view::next_revision_key;
 use super::walk::{FoundRow, resolve_all, walk_changes};
+use crate::base::types::{Fatal, FeedEvent, RevisionKey};
 
 /// A batch ends with the event that makes it this long. Unit: bytes.
 const BATCH_BYTES: usize = 48 << 10;
+/// Most rows in one read of the disk.
+const SCAN_ROWS: usize = 1000;
 
 /// What one watcher wants of a revision.
 #[derive(Clone, Debug)]
@@ -80,11 +84,16 @@ impl Reader {
 }
 
 impl PinnedEvents {
-    /// The selected events in their order. Reads no values.
+    /// The selected events in their order. Reads no values, unless the revision before is compacted.
     ///
     /// # Errors
     /// `Compacted` if a snapshot has replaced the state.
     pub fn batches(self: &Arc<Self>, wanted: &EventSelection) -> Result<Vec<EventBatch>, Error> {
+        // A compaction at this revision takes the deleted keys out of the index.
+        let may_lack = self.pin.revision() == self.revision;
+        if may_lack || !self.reader.state.loaded_index().has_changes_from(self.revision) {
+            return self.stored_batches(wanted);
+        }
         let mut runs = Vec::<Run>::new();
         let prev_kv = wanted.prev_kv;
         self.walk(&KeySpan::new(&wanted.range.0, &wanted.range.1), prev_kv, |change, previous| {
@@ -111,6 +120,58 @@ impl PinnedEvents {
             EventBatch { encoded_len, read: Box::new(move || pinned.read(&run, prev_kv)) }
         };
         Ok(runs.into_iter().map(batch).collect())
+    }
+
+    /// As [`Self::batches`], from the disk. The events have no previous values.
+    fn stored_batches(self: &Arc<Self>, wanted: &EventSelection) -> Result<Vec<EventBatch>, Error> {
+        let mut runs = Vec::<(Range<i64>, usize)>::new();
+        self.scan(0..i64::MAX, wanted, |sub, event| {
+            let encoded_len = field_len(event.encoded_len());
+            match runs.last_mut() {
+                Some((subs, len)) if *len < BATCH_BYTES => {
+                    subs.end = sub + 1;
+                    *len += encoded_len;
+                }
+                _ => runs.push((sub..sub + 1, encoded_len)),
+            }
+        })?;
+        let batch = |(subs, encoded_len)| {
+            let pinned = Arc::clone(self);
+            let wanted = wanted.clone();
+            let read = move || {
+                let mut events = Vec::new();
+                pinned.scan(subs, &wanted, |_, event| events.push(event)).map(|()| events)
+            };
+            EventBatch { encoded_len, read: Box::new(read) }
+        };
+        Ok(runs.into_iter().map(batch).collect())
+    }
+
+    /// Visits the selected events among these sub-revisions on disk, in order.
+    fn scan(
+        &self,
+        subs: Range<i64>,
+        wanted: &EventSelection,
+        mut visit: impl FnMut(i64, Event),
+    ) -> Result<(), Error> {
+        let state = &self.reader.state;
+        let span = KeySpan::new(&wanted.range.0, &wanted.range.1);
+        let failed = |fatal: Fatal| client_error(fatal.into());
+        let end = RevisionKey { main: self.revision, sub: subs.end };
+        let mut from = RevisionKey { main: self.revision, sub: subs.start };
+        while from < end {
+            let rows = state.persister().scan(from, SCAN_ROWS, BATCH_BYTES).map_err(failed)?;
+            from = rows.last().map_or(end, |last| next_revision_key(last.key));
+            for row in rows.iter().take_while(|row| row.key < end) {
+                let event = self.reader.event(row, self.revision, &|key| span.contains(key));
+                if let Some(FeedEvent { kind, kv, .. }) = event.map_err(client_error)?
+                    && wanted.kinds.contains(&kind)
+                {
+                    visit(row.key.sub, Event { r#type: kind.into(), kv: Some(kv), prev_kv: None });
+                }
+            }
+        }
+        state.compaction.check_present(self.revision)
     }
 
     fn read(&self, run: &Run, prev_kv: bool) -> Result<Vec<Event>, Error> {
@@ -167,15 +228,18 @@ impl PinnedEvents {
     }
 }
 
+/// The length of a field with so many bytes. Each field number takes one byte.
+fn field_len(len: usize) -> usize {
+    1 + length_delimiter_len(len) + len
+}
+
 fn event_len(change: &Change, previous: Option<&FoundRow>) -> usize {
-    // Each field number takes one byte.
-    let field = |len: usize| 1 + length_delimiter_len(len) + len;
     let own = if change.is_deletion {
         let kind = Event { r#type: EventType::Delete.into(), ..Event::default() };
         let keyless = deletion(Bytes::new(), change.at.main);
-        kind.encoded_len() + field(field(change.newest.key().len()) + keyless.encoded_len())
+        kind.encoded_len() + field_len(field_len(change.newest.key().len()) + keyless.encoded_len())
     } else {
-        field(change.size as usize)
+        field_len(change.size as usize)
     };
-    field(own + previous.map_or(0, |row| field(row.size())))
+    field_len(own + previous.map_or(0, |row| field_len(row.size())))
 }

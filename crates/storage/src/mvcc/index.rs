@@ -6,12 +6,13 @@
 //! Each key is stored once, as part of its row. `blocks` defines how entries are laid out in
 //! memory.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use super::blocks::{Blocks, Position};
-use super::costs::{KEY_BYTES, KeyCosts};
+use super::costs::{KeyCosts, entry_memory, put_memory};
 pub(crate) use super::entry::IndexEntry;
-use super::entry::{self, NO_HISTORY};
+use super::entry::NO_HISTORY;
 use super::slots::Slots;
 use super::span::{Bounds, KeySpan};
 use super::usage::Usage;
@@ -22,6 +23,8 @@ use crate::base::types::{RevisionKey, Row};
 const OLD_REVISION_BYTES: i64 = 24;
 /// Memory of such a list itself.
 const HISTORY_BYTES: i64 = 24;
+/// Memory of a deletion whose key has left the index, with the unused space of its list. Unit: bytes.
+const LONE_DELETION_BYTES: i64 = 16;
 /// Number of entries that are looked at to find out how old the values are.
 const SAMPLES: usize = 4096;
 
@@ -38,6 +41,12 @@ impl OldRevision {
     fn of(entry: &IndexEntry) -> Self {
         let size = entry.size() << 1 | u32::from(!entry.is_live());
         Self { main: entry.main(), sub: entry.sub(), size_and_tombstone: size }
+    }
+
+    /// See [`IndexEntry::row_as_history`].
+    fn in_row_of(entry: &IndexEntry) -> Option<Self> {
+        let (at, size) = entry.row_as_history()?;
+        Some(Self { main: at.main, sub: at.sub as u32, size_and_tombstone: size << 1 })
     }
 
     fn at(self) -> RevisionKey {
@@ -87,8 +96,13 @@ pub(crate) type RemovedRows = Vec<(RevisionKey, bool)>;
 #[derive(Default)]
 pub(crate) struct Index {
     entries: Blocks,
-    /// Superseded revisions by `IndexEntry::history`, oldest first.
+    /// Superseded revisions by `IndexEntry::slot`, oldest first.
     histories: Slots<Vec<OldRevision>>,
+    /// The sub-revisions and sizes of deletions whose earlier rows are compacted, by revision. etcd keeps those
+    /// at the compaction's own revision until the next one, but their keys must free their memory now: under
+    /// NOSPACE there may be no later revision to compact.
+    lone_deletions: BTreeMap<i64, Vec<(u32, u32)>>,
+    scratch: Vec<u8>,
     in_use: i64,
     memory: i64,
     /// What the values that are not loaded would add to `memory`.
@@ -138,6 +152,11 @@ impl Index {
         &self.usage
     }
 
+    /// Whether the entries have all changes from this revision on. Otherwise only the disk has.
+    pub(super) fn has_changes_from(&self, revision: i64) -> bool {
+        self.lone_deletions.last_key_value().is_none_or(|(last, _)| *last < revision)
+    }
+
     /// Returns the entry of a key, and where `record_at` puts its next revision.
     pub(crate) fn find(&self, key: &[u8]) -> (Option<&IndexEntry>, Lookup) {
         let lookup = self.entries.find(key);
@@ -158,17 +177,18 @@ impl Index {
         self.put(lookup, key, entry, row_size);
     }
 
-    fn put(&mut self, lookup: Lookup, key: &[u8], mut entry: IndexEntry, row_size: u32) {
+    fn put(&mut self, lookup: Lookup, key: &[u8], entry: IndexEntry, row_size: u32) {
         self.in_use += cost(row_size);
-        let unloaded = entry.unloaded_bytes();
-        self.memory += entry::memory(row_size) - unloaded;
-        self.unloaded += unloaded;
         let position = match lookup {
             Ok(position) => position,
+            Err(_) if !entry.is_live() => return self.add_lone_deletion(&entry),
             Err(position) => {
-                self.usage.record(key, row_size, entry.is_live(), None);
-                self.costs.memory += KEY_BYTES + key.len() as i64;
-                self.costs.add_live(key, entry.is_live().into());
+                let unloaded = entry.unloaded_bytes();
+                self.memory += entry_memory(row_size as usize) - unloaded;
+                self.unloaded += unloaded;
+                self.usage.record(key, row_size, true, None);
+                self.costs.memory += put_memory(key, row_size as usize);
+                self.costs.add_live(key, 1);
                 return self.entries.insert(position, key, entry);
             }
         };
@@ -176,24 +196,41 @@ impl Index {
         let old = OldRevision::of(previous);
         debug_assert!(previous.key() == key, "the index has not changed since the lookup");
         debug_assert!(old.main <= entry.main(), "the revisions of a key never fall");
+        let mut slot = previous.slot();
+        let mut entry = match entry.is_live() {
+            true => entry,
+            false => previous.deleted(entry.at(), slot == NO_HISTORY, &mut self.scratch),
+        };
         self.usage.record(key, row_size, entry.is_live(), previous.is_live().then(|| old.size()));
         self.costs.add_live(key, i64::from(entry.is_live()) - i64::from(previous.is_live()));
-        self.memory -= previous.memory();
-        self.unloaded -= previous.unloaded_bytes();
-        entry.history = previous.history;
-        if entry.history == NO_HISTORY {
-            entry.history = self.histories.take();
+        self.costs.memory += entry.lasting_memory() - previous.lasting_memory();
+        self.memory += entry.memory() - previous.memory();
+        self.unloaded += entry.unloaded_bytes() - previous.unloaded_bytes();
+        if entry.row_as_history().is_none() {
+            if slot == NO_HISTORY {
+                slot = self.histories.take();
+            }
+            let history = &mut self.histories[slot];
+            let memory_before = history_memory(history.len());
+            for old in OldRevision::in_row_of(previous).into_iter().chain([old]) {
+                // A list would begin with room for four and double, but most keys have one old revision.
+                if history.len() == history.capacity() {
+                    history.reserve_exact((history.len() / 2).max(1));
+                }
+                history.push(old);
+            }
+            let added = history_memory(history.len()) - memory_before;
+            self.memory += added;
+            self.costs.memory += added;
+            entry = entry.with_slot(slot);
         }
-        let history = &mut self.histories[entry.history];
-        let added = history_memory(history.len() + 1) - history_memory(history.len());
-        self.memory += added;
-        self.costs.memory += added;
-        // A list would begin with room for four and double, but most keys have one old revision.
-        if history.len() == history.capacity() {
-            history.reserve_exact((history.len() / 2).max(1));
-        }
-        history.push(old);
         self.entries.replace(position, entry);
+    }
+
+    fn add_lone_deletion(&mut self, entry: &IndexEntry) {
+        self.lone_deletions.entry(entry.main()).or_default().push((entry.sub(), entry.size()));
+        self.memory += LONE_DELETION_BYTES;
+        self.costs.memory += LONE_DELETION_BYTES;
     }
 
     /// Number of live keys in a span at the newest recorded revision. Does not visit all of them.
@@ -234,10 +271,11 @@ impl Index {
         entry: &IndexEntry,
         from: i64,
     ) -> impl Iterator<Item = (RevisionKey, u32, bool)> {
-        let history = self.history(entry);
+        let history = &self.histories[entry.slot()];
         let older = history[history.partition_point(|old| old.main < from)..].iter().copied();
-        let newest = Some(OldRevision::of(entry)).filter(|newest| newest.main >= from);
-        older.chain(newest).map(|row| (row.at(), row.size(), row.is_tombstone()))
+        let in_entry = OldRevision::in_row_of(entry).into_iter().chain([OldRevision::of(entry)]);
+        let in_entry = in_entry.filter(move |row| row.main >= from);
+        older.chain(in_entry).map(|row| (row.at(), row.size(), row.is_tombstone()))
     }
 
     /// Every entry in key order.
@@ -250,7 +288,9 @@ impl Index {
         if entry.main() <= revision {
             return if entry.is_live() { Visible::Newest } else { Visible::Absent };
         }
-        let history = self.history(entry);
+        let in_row = OldRevision::in_row_of(entry);
+        let history =
+            if in_row.is_some() { in_row.as_slice() } else { &self.histories[entry.slot()] };
         let first_newer = history.partition_point(|old| old.main <= revision);
         let Some(old) = history[..first_newer].last() else { return Visible::Absent };
         if old.is_tombstone() {
@@ -306,7 +346,6 @@ impl Index {
         scratch: &mut Vec<u8>,
     ) -> bool {
         let Some(entries) = self.entries.block_mut(number) else { return false };
-        // The flag is checked first, because reading the revision would be a cache miss.
         let is_due = |entry: &&mut IndexEntry| {
             let may_go = if keeps_addresses { entry.is_loaded() } else { !entry.is_only_on_disk() };
             may_go && entry.main() <= until
@@ -342,8 +381,27 @@ impl Index {
         debug_assert!(self.in_use >= 0 && self.memory >= 0 && self.unloaded >= 0);
     }
 
-    fn history(&self, entry: &IndexEntry) -> &[OldRevision] {
-        &self.histories[entry.history]
+    /// Drops up to `rows` lone deletions before `compacted`. Returns false if there were none.
+    pub(crate) fn compact_lone_deletions(
+        &mut self,
+        compacted: i64,
+        rows: usize,
+        removed_rows: &mut RemovedRows,
+    ) -> bool {
+        let first = self.lone_deletions.first_entry().filter(|first| *first.key() < compacted);
+        let Some(mut first) = first else { return false };
+        let main = *first.key();
+        let kept = first.get().len().saturating_sub(rows);
+        for (sub, size) in first.get_mut().drain(kept..) {
+            self.in_use -= cost(size);
+            self.memory -= LONE_DELETION_BYTES;
+            self.costs.memory -= LONE_DELETION_BYTES;
+            removed_rows.push((RevisionKey { main, sub: sub.into() }, true));
+        }
+        if kept == 0 {
+            first.remove();
+        }
+        true
     }
 
     /// Drops what a compaction at `compacted` does not retain, for up to `keys` keys after `after`.
@@ -356,16 +414,18 @@ impl Index {
         removed_rows: &mut RemovedRows,
     ) -> Option<Box<[u8]>> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let mut deleted_keys: Vec<Box<[u8]>> = Vec::new();
+        let mut deleted = Vec::new();
+        let mut without_history = Vec::new();
         let mut visited = 0;
         let mut last = None;
         for entry in self.entries.range((start, Bound::Unbounded)).take(keys) {
             visited += 1;
             last = Some(entry);
-            if !entry.is_live() && entry.main() < compacted {
-                deleted_keys.push(entry.key().into());
+            let is_deleted = !entry.is_live() && entry.main() <= compacted;
+            if is_deleted {
+                deleted.push(entry.clone());
             }
-            let old_revisions = &mut self.histories[entry.history];
+            let old_revisions = &mut self.histories[entry.slot()];
             if !old_revisions.is_empty() {
                 let removed_before = removed_rows.len();
                 let len_before = old_revisions.len();
@@ -376,27 +436,40 @@ impl Index {
                 self.memory -= freed_memory;
                 self.costs.memory -= freed_memory;
                 self.usage.forget(entry.key(), removed, freed - ROW_OVERHEAD * removed);
+                if old_revisions.is_empty() && !is_deleted {
+                    without_history.push(entry.clone());
+                }
             }
         }
         let next = last.filter(|_| visited == keys).map(|entry| entry.key().into());
-        for key in deleted_keys {
-            self.remove_key(&key, removed_rows);
+        for entry in without_history {
+            self.histories.release(entry.slot());
+            self.reshape(entry.at(), entry.key(), |it| Some(it.clone().with_slot(NO_HISTORY)));
+        }
+        for entry in deleted {
+            self.remove_key(&entry, compacted, removed_rows);
         }
         self.assert_sums();
         next
     }
 
-    /// Removes a key whose deletion is compacted.
-    fn remove_key(&mut self, key: &[u8], removed_rows: &mut RemovedRows) {
-        let entry = self.entries.remove(key).expect("found in this walk, under the same lock");
-        self.in_use -= cost(entry.size());
-        self.costs.memory -= KEY_BYTES + key.len() as i64;
+    /// Removes a key whose deletion is compacted, and whose history slot is empty.
+    fn remove_key(&mut self, entry: &IndexEntry, compacted: i64, removed_rows: &mut RemovedRows) {
+        let key = entry.key();
+        self.entries.remove(key).expect("found in this walk, under the same lock");
+        self.costs.memory -= entry.lasting_memory();
         self.memory -= entry.memory();
-        self.unloaded -= entry.unloaded_bytes();
-        self.usage.forget(key, 1, entry.size().into());
-        removed_rows.push((entry.at(), true));
-        if entry.history != NO_HISTORY {
-            self.histories.release(entry.history);
+        for row in OldRevision::in_row_of(entry).into_iter().chain([OldRevision::of(entry)]) {
+            self.usage.forget(key, 1, row.size().into());
+            if row.at() == entry.at() && row.main == compacted {
+                self.add_lone_deletion(entry);
+            } else {
+                self.in_use -= cost(row.size());
+                removed_rows.push((row.at(), row.is_tombstone()));
+            }
+        }
+        if entry.slot() != NO_HISTORY {
+            self.histories.release(entry.slot());
         }
     }
 }
@@ -429,8 +502,6 @@ fn drop_old_revisions(
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use bytes::Bytes;
 
     use super::*;
@@ -452,15 +523,15 @@ mod tests {
             };
             row::encode(&mut Vec::new(), &fields)
         } else {
-            row::encode_tombstone(&mut Vec::new(), key, main)
+            row::encode_tombstone(&mut Vec::new(), key)
         };
         let lookup = index.find(key).1;
-        index.record_at(lookup, key, IndexEntry::new(row, 0, !live));
+        index.record_at(lookup, key, IndexEntry::new(row, RevisionKey { main, sub: 0 }, !live));
     }
 
     #[test]
-    fn an_entry_costs_sixteen_bytes() {
-        assert_eq!(size_of::<IndexEntry>(), 16);
+    fn entries_and_old_revisions_stay_small() {
+        assert_eq!(size_of::<IndexEntry>(), 24);
         assert_eq!(size_of::<OldRevision>(), 16);
     }
 
@@ -566,6 +637,7 @@ mod tests {
         put(&mut index, b"b", 6, false);
         put(&mut index, b"b", 8, true);
         put(&mut index, b"c", 7, false);
+        assert!(!index.has_changes_from(7) && index.has_changes_from(8));
         let mut removed_rows = RemovedRows::new();
         assert_eq!(index.compact(6, None, 10, &mut removed_rows), None);
         let mains: Vec<_> = removed_rows.iter().map(|(at, _)| at.main).collect();
@@ -573,10 +645,12 @@ mod tests {
         let b = index.get(b"b").expect("b exists");
         assert_eq!(index.visible(b, 7), Visible::Absent);
         removed_rows.clear();
+        assert!(!index.compact_lone_deletions(7, 10, &mut removed_rows));
+        assert!(index.compact_lone_deletions(8, 10, &mut removed_rows));
         assert!(index.compact(8, None, 1, &mut removed_rows).is_some());
         assert_eq!(index.compact(8, Some(b"a"), 10, &mut removed_rows), None);
         let mains: Vec<_> = removed_rows.iter().map(|(at, _)| at.main).collect();
-        assert_eq!(mains, [6, 7], "deletions below 8 go");
+        assert_eq!(mains, [7, 6], "deletions below 8 go");
         assert!(index.get(b"c").is_none());
         assert_eq!(index.live(), 2);
     }

@@ -19,7 +19,7 @@ use super::state::ClusterState;
 use crate::backend::keys::{RowRef, Tables, Tally};
 use crate::backend::persist::{PersistProgress, PersisterStart};
 use crate::base::row::{self, ParsedRow, SharedRow};
-use crate::base::types::{Fatal, HashChain, LogId, RevisionKey};
+use crate::base::types::{Fatal, HashChain, LogId};
 
 /// Runs with this many bytes of rows are merged at once. Until then, rows of which there are newer
 /// ones take memory.
@@ -91,12 +91,11 @@ impl RowRun {
         for number in order {
             let row = &rows[number as usize];
             let parsed = &parsed[number as usize];
-            let RevisionKey { main, sub } = row.key;
             let entry = match row.whole_len {
                 Some(len) => {
-                    IndexEntry::unloaded(row::with_size(main, row.kv, len), sub, row.tombstone)
+                    IndexEntry::unloaded(row::with_size(row.kv, len), row.key, row.tombstone)
                 }
-                None => IndexEntry::new(share(row, parsed), sub, row.tombstone),
+                None => IndexEntry::new(share(row, parsed), row.key, row.tombstone),
             };
             run.has_skipped |= !entry.is_loaded();
             run.bytes += entry.memory();
@@ -121,7 +120,7 @@ fn share(row: &RowRef<'_>, parsed: &ParsedRow) -> SharedRow {
     // The index expects the key at the start of the row. etcd and this store write it there, but the
     // format does not require it.
     if row::leading_key(row.kv) == key {
-        return SharedRow::new(row.key.main, row.kv);
+        return SharedRow::new(row.kv);
     }
     let fields = row::RowFields {
         key,
@@ -358,7 +357,7 @@ mod tests {
     fn row(key: &[u8], main: i64, is_live: bool) -> SharedRow {
         let scratch = &mut Vec::new();
         if !is_live {
-            return row::encode_tombstone(scratch, key, main);
+            return row::encode_tombstone(scratch, key);
         }
         let fields = row::RowFields {
             key,
@@ -400,7 +399,8 @@ mod tests {
                 });
                 let rows: Vec<_> = rows.collect();
                 for (key, main, is_live) in &rows {
-                    let entry = IndexEntry::new(row(key, *main, *is_live), 0, !is_live);
+                    let at = RevisionKey { main: *main, sub: 0 };
+                    let entry = IndexEntry::new(row(key, *main, *is_live), at, !is_live);
                     let position = expected.find(key).1;
                     expected.record_at(position, key, entry);
                 }
@@ -415,8 +415,8 @@ mod tests {
             assert_eq!(found.iter().count(), expected.iter().count());
             for (found_entry, entry) in found.iter().zip(expected.iter()) {
                 assert_eq!(found_entry.key(), entry.key());
-                let is_unloaded = memory_max == 0 && entry.is_live();
-                assert_eq!(found_entry.is_loaded(), !is_unloaded);
+                let is_unloaded = memory_max == 0 && entry.unloadable_bytes().is_some();
+                assert!(!entry.is_live() || found_entry.is_loaded() != is_unloaded);
                 for revision in 1..=main {
                     let visible = found.visible(found_entry, revision);
                     assert_eq!(visible, expected.visible(entry, revision), "{revision}");

@@ -18,7 +18,7 @@ const ADDRESSES_FILL_MAX: i64 = 110;
 pub(crate) struct MemoryLimit {
     /// Memory for keys, revisions and values, if `keys_max` leaves that much. Unit: bytes.
     max: i64,
-    /// Memory for keys, revisions and leases, with the room to delete them; at least `max`. Unit: bytes.
+    /// Memory for keys, revisions and leases; at least `max`. Unit: bytes.
     pub(super) keys_max: i64,
     /// Values beyond the limit that were needed lately.
     cache: RowCache,
@@ -94,10 +94,9 @@ impl MemoryLimit {
 
     /// `others` is the memory of leases and of sled's index.
     pub(super) fn set_costs(&self, keys: KeyCosts, others: i64) {
-        debug_assert!(keys.memory >= 0 && keys.deletion_memory >= 0 && others >= 0, "{keys:?}");
-        let beside_index = keys.deletion_memory + others;
-        self.taken.store(keys.memory + beside_index, Ordering::Relaxed);
-        self.beside_index.store(beside_index, Ordering::Relaxed);
+        debug_assert!(keys.memory >= 0 && others >= 0, "{keys:?}");
+        self.taken.store(keys.memory + others, Ordering::Relaxed);
+        self.beside_index.store(others, Ordering::Relaxed);
         self.deletion_disk.store(keys.deletion_disk, Ordering::Relaxed);
     }
 

@@ -102,8 +102,11 @@ impl Reader {
         let index = self.state.index.read();
         let mut uncompressed = 0_u32;
         let mut is_slow = |entry: &IndexEntry| {
-            uncompressed =
-                uncompressed.saturating_add(if entry.is_loaded() { 0 } else { entry.size() });
+            uncompressed = uncompressed.saturating_add(if entry.is_loaded() || !entry.is_live() {
+                0
+            } else {
+                entry.size()
+            });
             uncompressed > QUICK_UNCOMPRESSED || entry.is_live() && !entry.is_in_memory()
         };
         if let Some(key) = span.single() {

@@ -275,7 +275,7 @@ impl Reader {
     }
 
     /// The event of a row that may lack its value, for a read that begins at `from`.
-    fn event(
+    pub(super) fn event(
         &self,
         row: &Row,
         from: i64,
@@ -462,8 +462,8 @@ impl Reader {
         !self.state.memory.is_partial() || self.state.index.read().unloaded() == 0
     }
 
-    /// How much of its room is taken by what cannot leave memory: keys, revisions, leases, and what their
-    /// deletion needs. At 100, the store must not grow. Unit: percent.
+    /// How much of its room is taken by what cannot leave memory: keys, revisions and leases.
+    /// At 100, the store must not grow. Unit: percent.
     pub fn keys_fill(&self) -> i64 {
         self.state.memory.keys_fill()
     }

@@ -264,7 +264,7 @@ impl KeyWalk {
             };
             // Each row is a cache miss. In a loop of their own, the CPU waits for many of them at once.
             let ahead = index.range(bounds).take(STEP.min(wanted));
-            std::hint::black_box(ahead.map(IndexEntry::main).max());
+            std::hint::black_box(ahead.map(|entry| entry.key().len()).max());
             let mut entries = index.range(bounds);
             let mut visited = 0;
             let mut last = None;

@@ -142,7 +142,7 @@ impl<'a> CommandWriter<'a> {
         let is_changed_again = old.is_changed_again;
         let prev_kv = old.whole();
         let event = FeedEvent { kind: EventType::Put, kv, prev_kv: prev_kv.clone() };
-        index.record_at(lookup, key, IndexEntry::new(row, at.sub, false));
+        index.record_at(lookup, key, IndexEntry::new(row, at, false));
         self.state.feed.stage(event, is_changed_again);
         drop(index);
         self.add_row(Row { key: at, tombstone: false, kv: bytes })?;
@@ -162,13 +162,13 @@ impl<'a> CommandWriter<'a> {
         let at = self.next_revision_key();
         let (mut index, lookup, old) = self.look_up(key, prev_kvs.is_some())?;
         let Some(lease) = old.kv.as_ref().map(|kv| kv.lease) else { return Ok(false) };
-        let row = row::encode_tombstone(self.scratch, key, at.main);
+        let row = row::encode_tombstone(self.scratch, key);
         let bytes = row::share(&row);
         let kv = deletion(bytes.slice(row.len() - key.len()..), at.main);
         let is_changed_again = old.is_changed_again;
         let prev_kv = old.whole();
         let event = FeedEvent { kind: EventType::Delete, kv, prev_kv: prev_kv.clone() };
-        index.record_at(lookup, key, IndexEntry::new(row, at.sub, true));
+        index.record_at(lookup, key, IndexEntry::new(row, at, true));
         self.state.feed.stage(event, is_changed_again);
         drop(index);
         self.add_row(Row { key: at, tombstone: true, kv: bytes })?;

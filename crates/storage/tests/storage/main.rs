@@ -15,6 +15,7 @@ mod marks;
 mod state_auth;
 mod state_changes;
 mod state_checksums;
+mod state_deletion;
 mod state_listing;
 mod state_memory;
 mod state_quirks;

@@ -150,7 +150,7 @@ mod slow {
             assert!(found.iter().map(|kv| &kv.value).eq(&Vec::from_iter((0..KEYS).map(value))));
             fixture.reopen();
         }
-        for number in KEYS..KEYS * 4 {
+        for number in KEYS..KEYS * 6 {
             fixture.ok(put_op(&key(number), ""));
         }
         assert!(fixture.reader.keys_fill() >= 100, "{}", fixture.reader.keys_fill());

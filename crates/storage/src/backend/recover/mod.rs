@@ -33,6 +33,9 @@ pub use reading::{Checkpoint, is_reading_abandoned};
 
 /// The name of a damaged state in `member`, before its number.
 pub(crate) const SET_ASIDE: &str = "state.bad-";
+/// Limits for the rows of an unfinished entry that one flush removes.
+const DROPPED_ROWS: usize = 32_768;
+const DROPPED_BYTES: usize = 4 << 20;
 
 /// A state that was read from disk, with its open database.
 pub(crate) struct RecoveredState<L> {
@@ -45,6 +48,31 @@ pub(crate) struct RecoveredState<L> {
 }
 
 impl<L> RecoveredState<L> {
+    /// Removes the rows of an entry that was written in part; the log has that entry. Until the last step, each
+    /// flush leaves a state that reads the same.
+    ///
+    /// # Errors
+    /// The database cannot be written.
+    pub(crate) fn drop_unfinished_entry(&mut self) -> Result<(), EngineError> {
+        if self.tables.unfinished_after.take().is_none() {
+            return Ok(());
+        }
+        let rows = keys::unfinished_rows(self.backend.get(keys::TALLY)?);
+        loop {
+            let pairs =
+                self.backend.scan(rows.clone(), DROPPED_ROWS, DROPPED_BYTES, Values::Skip)?;
+            if pairs.is_empty() {
+                break;
+            }
+            pairs.iter().try_for_each(|(key, _)| self.backend.remove(key).map(drop))?;
+            self.backend.flush()?;
+        }
+        let Tables { applied, tally, .. } = self.tables;
+        let checkpoint = keys::encode_checkpoint(applied, self.tables.hash_chain(), tally);
+        self.backend.write(checkpoint.to_vec())?;
+        self.backend.flush().map(drop)
+    }
+
     /// Moves the long rows of format version 3 out of the tree, by a rewrite. If the disk has no room
     /// for that, the state serves as it is, and the next start tries again.
     ///

@@ -15,7 +15,7 @@ use rustix::thread::Pid;
 
 use crate::backend::engine::sled::{check_files, open_waiting_for_lock};
 use crate::backend::engine::{Backend, EngineError, Stored, Values};
-use crate::backend::keys::{self, RowRef, SCHEMA_VERSION, Tables, Tally};
+use crate::backend::keys::{self, RowRef, SCHEMA_WITHIN_ENTRY, Tables, Tally};
 use crate::backend::state_error::StateError;
 use crate::backend::values::Database;
 use crate::base::timeout::Timeout;
@@ -313,6 +313,8 @@ fn read_all(
     let failed = |error| StateError::of_engine(dir, &error);
     let schema = schema_of(tree.as_mut()).map_err(failed)?;
     check_schema(dir, schema)?;
+    let unfinished = keys::unfinished_rows(tree.get(keys::TALLY).map_err(failed)?);
+    let unfinished = unfinished.start.as_slice()..unfinished.end.as_slice();
     let mut backend = Box::new(Database::on(tree, dir, cache_bytes).map_err(failed)?);
     let are_few = are_few(backend.value_bytes(), cache_bytes);
     let values = if are_few || backend.is_suspect() { Values::Read } else { values };
@@ -331,8 +333,10 @@ fn read_all(
     let scanned = backend.scan_all(values, &mut |key, value| {
         pairs += 1;
         if keys::is_row(&key) {
-            bytes += value.len();
-            rows.push((key, value));
+            if !unfinished.contains(&key.as_ref()) {
+                bytes += value.len();
+                rows.push((key, value));
+            }
         } else if let Err(malformed) = tables.add_pair(&key, &value) {
             damage = Some(format!("{malformed} at key {:02x?}", key.as_ref()));
             return false;
@@ -380,8 +384,8 @@ fn schema_of(backend: &mut dyn Backend) -> Result<Option<u32>, EngineError> {
 /// damage.
 fn check_schema(dir: &Path, schema: Option<u32>) -> Result<(), StateError> {
     match schema {
-        Some(schema) if schema > SCHEMA_VERSION => {
-            let reason = format!("layout {schema} is newer than {SCHEMA_VERSION}");
+        Some(schema) if schema > SCHEMA_WITHIN_ENTRY => {
+            let reason = format!("layout {schema} is newer than {SCHEMA_WITHIN_ENTRY}");
             Err(StateError::newer(dir, reason))
         }
         _ => Ok(()),
@@ -455,8 +459,10 @@ mod tests {
             let sum = crc32c::crc32c_append(crc32c::crc32c(key), payload);
             (key.to_vec(), [payload, sum.to_le_bytes().as_slice()].concat())
         };
-        let newer = SCHEMA_VERSION + 1;
-        for (unknown, version) in [("many", newer), ("z table", newer), ("many", SCHEMA_VERSION)] {
+        let newer = SCHEMA_WITHIN_ENTRY + 1;
+        for (unknown, version) in
+            [("many", newer), ("z table", newer), ("many", keys::SCHEMA_VERSION)]
+        {
             let temp = tempfile::tempdir().expect("a directory");
             let mut backend = Box::new(open_waiting_for_lock(temp.path(), CACHE).expect("opens"));
             let schema = keys::encode_schema(version);

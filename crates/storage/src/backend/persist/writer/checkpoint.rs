@@ -40,8 +40,11 @@ impl<D: DurableLog> StateWriter<D> {
         }
         let start = Instant::now();
         failpoint::hit("commitBeforePreCommitHook");
-        let checkpoint_pairs =
-            keys::encode_checkpoint(self.applied, self.chain, self.tally).to_vec();
+        let applied = self.applied;
+        let checkpoint_pairs = Vec::from(match self.before_entry {
+            None => keys::encode_checkpoint(applied, self.chain, self.tally),
+            Some(before) => keys::encode_checkpoint_within_entry(applied, self.chain, before),
+        });
         self.backend().write(checkpoint_pairs.clone())?;
         failpoint::hit("commitAfterPreCommitHook");
         failpoint::hit("beforeCommit");
@@ -64,8 +67,7 @@ impl<D: DurableLog> StateWriter<D> {
         self.dirty_bytes = 0;
         self.dirty_since = None;
         self.checkpoint_pairs = checkpoint_pairs;
-        let applied = self.applied;
-        let revision = self.revision;
+        let revision = self.before_entry.map_or(self.revision, |(revision, _)| revision);
         self.announce(|progress| {
             progress.durable_revision.store(revision, Ordering::Release);
             progress.durable_applied.send_replace(applied);
@@ -132,7 +134,8 @@ impl<D: DurableLog> StateWriter<D> {
             let no_room =
                 || Err(DefragmentError::NoRoom { free_bytes: free, needed_bytes: needed });
             queue.rewrites.drain(..).for_each(|request| drop(request.answer.send(no_room())));
-            let Some((request, queued)) = queue.take_tables_request_early() else {
+            let early = self.before_entry.is_none().then(|| queue.take_tables_request_early());
+            let Some((request, queued)) = early.flatten() else {
                 self.shared.work.wait_for(&mut queue, FULL_PAUSE);
                 continue;
             };

@@ -220,7 +220,7 @@ impl<D: DurableLog> Original for Serving<'_, D> {
 
     fn settle(&mut self) -> Result<Option<Tally>, EngineError> {
         let writer = &mut *self.writer;
-        let is_durable = !writer.is_within_entry
+        let is_durable = writer.before_entry.is_none()
             && (writer.dirty_since.is_none()
                 || writer.has_room_for_step() && writer.checkpoint()?);
         Ok(is_durable.then_some(writer.tally))

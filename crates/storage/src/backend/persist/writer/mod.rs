@@ -57,8 +57,8 @@ pub(super) struct StateWriter<D> {
     delta_bytes: u64,
     moved_bytes: u64,
     thinned_bytes: u64,
-    /// The database has only some rows of the last entry, so it must not be flushed.
-    is_within_entry: bool,
+    /// While the database has only some rows of the last entry: the revision and the tally before it.
+    before_entry: Option<(i64, Tally)>,
     /// Time of the oldest write since the last checkpoint.
     dirty_since: Option<Instant>,
     /// Longest time between a write and its checkpoint. Depends on the cost of the last checkpoint.
@@ -118,7 +118,7 @@ impl<D: DurableLog> StateWriter<D> {
             delta_bytes: 0,
             moved_bytes: 0,
             thinned_bytes: 0,
-            is_within_entry: false,
+            before_entry: None,
             dirty_since: None,
             unevicted_bytes: 0,
             free_memory_from: 0,
@@ -249,15 +249,26 @@ impl<D: DurableLog> StateWriter<D> {
     /// Writes deltas once the log has them. After a part, it also waits for the rest of that entry, so no other
     /// task sees an entry in part. Returns false if the log or the persister was closed first.
     fn write_entries(&mut self, mut deltas: Vec<Delta>) -> Result<bool, EngineError> {
+        let mut has_flushed = false;
         loop {
-            let Some(last) = deltas.last() else { return Ok(!self.is_within_entry) };
+            let Some(last) = deltas.last() else { return Ok(self.before_entry.is_none()) };
             if !self.durable.wait_for(last.id.index) {
                 return Ok(false);
             }
-            self.is_within_entry = last.is_part;
+            let before = self.before_entry.unwrap_or((self.revision, self.tally));
+            self.before_entry = last.is_part.then_some(before);
             self.write(deltas)?;
-            if !self.is_within_entry {
-                return Ok(true);
+            if self.before_entry.is_none() {
+                // A rewrite must not copy the pairs of a checkpoint within an entry.
+                return if has_flushed { self.checkpoint() } else { Ok(true) };
+            }
+            // sled keeps written rows in memory, and a deletion may have one for each key.
+            if self.dirty_bytes >= self.config.checkpoint_bytes && self.has_room_for_step() {
+                has_flushed = true;
+                if !self.checkpoint()? {
+                    return Ok(false);
+                }
+                self.reopen_if_due()?;
             }
             let mut queue = self.shared.queue.lock();
             while queue.deltas.is_empty() && !queue.is_closed() {
@@ -478,7 +489,7 @@ impl<D: DurableLog> StateWriter<D> {
 
     fn finish(&mut self) -> Result<(), EngineError> {
         let is_dirty = self.dirty_since.is_some() && !self.shared.queue.lock().is_retired;
-        let is_durable = !self.is_within_entry && (!is_dirty || self.checkpoint()?);
+        let is_durable = self.before_entry.is_none() && (!is_dirty || self.checkpoint()?);
         // The writer's handle must be closed last.
         drop(self.shared.reads.close());
         let backend = self.backend.take().expect("only a rewrite or a reopening takes the handle");
