@@ -1,0 +1,114 @@
+//! What the quota and the metrics read: sizes, room and counters.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use kelson_api::Message;
+
+use super::Reader;
+use crate::backend::disk_space::DiskSpace;
+use crate::base::times::StoreTimes;
+use crate::base::types::{Sizes, Stats};
+use crate::mvcc::usage::Usage;
+
+impl Reader {
+    /// Bytes on disk, and bytes in use by the rows of keys and members.
+    pub fn sizes(&self) -> Sizes {
+        let on_disk = self.state.persister().footprint().files_bytes;
+        let members = self.members().iter().map(Message::encoded_len).sum::<usize>();
+        let members = i64::try_from(members).unwrap_or(i64::MAX);
+        let in_use = self.state.index.read().in_use().saturating_add(members);
+        Sizes { total: i64::try_from(on_disk).unwrap_or(i64::MAX), in_use }
+    }
+
+    /// What counts against the quota: the files, without the space that compactions have freed in them, but
+    /// at least half of them. Unit: bytes.
+    pub fn charged_bytes(&self) -> i64 {
+        let Sizes { total, in_use } = self.sizes();
+        let unused = self.state.persister().footprint().unused_bytes.cast_signed();
+        in_use.min(total - unused).clamp(total / 2, total)
+    }
+
+    /// Memory of keys, their revisions, leases, and the values that are in memory. Unit: bytes.
+    pub fn keys_memory(&self) -> i64 {
+        let index = self.state.index.read().memory();
+        let leases = self.state.leases.read().memory;
+        index + leases + self.state.persister().leaves_memory()
+    }
+
+    /// Whether all newest values are on the heap, so that responses share them with the store.
+    pub fn has_all_values(&self) -> bool {
+        !self.state.memory.is_partial() || self.state.index.read().unloaded() == 0
+    }
+
+    /// How much of its room is taken by what cannot leave memory: keys, revisions and leases.
+    /// At 100, the store must not grow. Unit: percent.
+    pub fn keys_fill(&self) -> i64 {
+        self.state.memory.keys_fill()
+    }
+
+    /// What is left of that room; negative if it is exceeded. Unit: bytes.
+    pub fn keys_room(&self) -> i64 {
+        self.state.memory.keys_room()
+    }
+
+    /// Free space on the file system of the state, and the reserve that writes must leave of it; `None` if
+    /// the file system does not report it.
+    pub fn disk_space(&self) -> Option<DiskSpace> {
+        self.state.persister().disk_space(self.state.memory.deletion_disk())
+    }
+
+    /// Whether the state cannot catch up for lack of disk space: a checkpoint waits for it, or another
+    /// member's state has not fitted beside this one.
+    pub fn lacks_disk_space(&self) -> bool {
+        self.state.persister().lacks_room()
+            || self.state.was_transfer_refused.load(Ordering::Relaxed)
+    }
+
+    /// Durations of the checkpoints since the last call.
+    pub fn take_checkpoints(&self) -> Vec<Duration> {
+        self.state.persister().take_checkpoints()
+    }
+
+    /// The figures by prefix, as a copy.
+    pub fn usage(&self) -> Usage {
+        self.state.index.read().usage().clone()
+    }
+
+    /// The size of a key with its newest value, or 0. Reads no disk. Unit: bytes.
+    pub fn size_of(&self, key: &[u8]) -> usize {
+        self.state.index.read().get(key).map_or(0, |entry| entry.size() as usize)
+    }
+
+    /// Number of keys that exist at the store revision.
+    pub fn key_count(&self) -> u64 {
+        self.state.index.read().live()
+    }
+
+    /// Number of pins that currently keep old revisions on disk.
+    pub fn open_pins(&self) -> usize {
+        self.state.compaction.open_pins()
+    }
+
+    /// Durations of commands and compactions since the start.
+    pub fn times(&self) -> StoreTimes {
+        self.state.times.read()
+    }
+
+    /// Counters since the start.
+    pub fn stats(&self) -> Stats {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let counters = &self.state.counters;
+        Stats {
+            puts: read(&counters.puts),
+            put_bytes: read(&counters.put_bytes),
+            deletes: read(&counters.deletes),
+            ranges: read(&counters.ranges),
+            txns: read(&counters.txns),
+            events: read(&counters.events),
+            compactions: read(&counters.compactions),
+            compacted_rows: read(&counters.compacted_rows),
+            disk_reads: read(&counters.disk_reads),
+        }
+    }
+}
