@@ -8,15 +8,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kelson_storage::hooks::{
-    Timeout, append_row, has_current_member, is_hashed, parse_revision, parse_row,
-};
+use kelson_storage::hooks::{Timeout, append_row, is_hashed, parse_revision, parse_row};
 use kelson_storage::{HashKv, LogId, RevisionKey, Row};
 use rustix::fs::{FlockOperation, flock};
 use sha2::Digest as _;
 
 use super::EtcdFileError;
 use super::bolt::{Bolt, BucketLocation};
+use crate::last_writer::has_current_member;
 
 /// Length of the digest at the end of a snapshot file.
 const DIGEST_LEN: u64 = 32;

@@ -5,6 +5,7 @@
 //!
 //! Each module uses only those above it:
 //! - `error`: why a file cannot be used.
+//! - `last_writer`: whether etcd or Kelson has run last in a directory that has the files of both.
 //! - `names`: makes text of any name of a user or role.
 //! - `record`: the records of the log.
 //! - `bolt`: reads the pages and buckets of a database.
@@ -41,6 +42,7 @@ mod fuzz;
 mod hand_back;
 mod import;
 mod keys_memory;
+mod last_writer;
 mod metadata;
 mod names;
 mod notes;
@@ -68,6 +70,7 @@ pub use export::{EXPORT_PART_DIR, EtcdVersion, NewClusterSpec, export};
 pub use fuzz::{fuzz_bolt, fuzz_wal, restore as fuzz_restore};
 pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};
 pub use import::{ImportError, ImportPlan, import, import_restored, receive_database};
+pub use last_writer::open_member;
 pub use metadata::{DatabaseMetadata, parse_member};
 pub use notes::Note;
 pub use outside_log::OutsideLog;

@@ -4,8 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use kelson_storage::hooks::{
-    KELSON_LOG_DIR, RECORD_FILE, WindowRecord, has_etcd_log, has_etcd_snap, has_etcd_written,
-    has_placeholder, is_there, names, unknown_writer,
+    KELSON_LOG_DIR, RECORD_FILE, has_etcd_log, has_etcd_snap, has_placeholder, is_there, names,
 };
 use kelson_storage::{OpenError, Owner};
 
@@ -13,6 +12,7 @@ use super::database::{Database, has_digest};
 use super::outside_log::OutsideLog;
 use super::target::kept;
 use super::window::{WindowFiles, find_log};
+use crate::last_writer::{WindowRecord, has_etcd_written, unknown_writer};
 
 /// What a data directory has of etcd.
 pub enum EtcdFiles {

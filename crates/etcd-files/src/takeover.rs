@@ -12,15 +12,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use kelson_storage::hooks::{
-    WindowRecord, exchange, has_etcd_log, is_fixed, is_there, replace_file, sync_dir,
-};
+use kelson_storage::hooks::{exchange, has_etcd_log, is_fixed, is_there, replace_file, sync_dir};
 use kelson_storage::{DataDir, OpenError};
 
 use super::hand_back::{finish_hand_back, is_handing_back};
 use super::outside_log::{OutsideLog, log_files, move_back};
 use super::target::{EXPORTED_FILE, ImportTarget, OLD_MEMBER_DIR, PART_DIR, is_etcd_dir, unused};
 use super::window::{discard_superseded, inode, open_window};
+use crate::last_writer::WindowRecord;
 
 /// First line of each list of etcd's files. It changes when Kelson makes another member of the same
 /// files, so that one that an earlier version has prepared is made again.
@@ -458,7 +457,7 @@ mod tests {
         assert_eq!(etcds, "etcd's");
         assert!(has_etcd_log(&aside.join("wal")).expect("reads"));
         assert!(Takeover::find(data_dir).expect("reads").is_none());
-        let opened = DataDir::open_existing(data_dir).expect("opens");
+        let opened = crate::open_member(data_dir).expect("opens");
         assert!(opened.identity().is_some());
     }
 

@@ -6,11 +6,11 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use kelson_storage::hooks::{
-    has_current_member, has_etcd_log, has_etcd_snap, is_there, make_dir, names, sync_dir,
-};
+use kelson_storage::hooks::{has_etcd_log, has_etcd_snap, is_there, make_dir, names, sync_dir};
 use kelson_storage::{DataDir, OpenError};
 use rustix::fs::{FlockOperation, flock};
+
+use crate::last_writer::has_current_member;
 
 /// Name of the directory while the member is built.
 pub(super) const PART_DIR: &str = "import.part";

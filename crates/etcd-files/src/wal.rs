@@ -9,7 +9,6 @@ use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use kelson_api::Message;
-use kelson_storage::hooks::parse_log_name;
 use kelson_storage::{Identity, LogId};
 
 use super::EtcdFileError;
@@ -17,6 +16,7 @@ use super::database::COUNT_MAX;
 use super::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE};
 use super::record::{EtcdRecord, HardState, Metadata, RaftEntry, SnapshotMark, file_of};
 use super::requests::{EtcdPayload, RequestTranslator, V2Write, entries_of};
+use crate::last_writer::parse_log_name;
 
 /// Length of the frame header, which contains the length of the record.
 const FRAME: u64 = 8;

@@ -9,17 +9,14 @@ use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::AuthRoleGrantPermissionRequest;
 
 pub use crate::backend::dir::{
-    NOTE_FILE, PLACEHOLDER, has_current_member, has_etcd_log, has_etcd_snap, has_placeholder,
-    is_there, make_dir, names, replace_file, storage_uuid_in, sync_dir,
+    KELSON_LOG_DIR, NOTE_FILE, PLACEHOLDER, RECORD_FILE, has_etcd_log, has_etcd_snap,
+    has_placeholder, is_there, make_dir, names, refuse_etcd, replace_file, storage_uuid_in,
+    sync_dir,
 };
 pub use crate::backend::disk_space::has_room_to_copy;
 pub use crate::backend::exchange::{exchange, is_fixed};
 pub use crate::backend::keys::{
     Tables, decode_lease, encode_lease, parse_revision, revision_bytes,
-};
-pub use crate::backend::rollback::{
-    KELSON_FIELD, KELSON_LOG_DIR, RECORD_FILE, WindowRecord, check_etcd_has_not_written,
-    has_etcd_written, parse_log_name, unknown_writer,
 };
 pub use crate::base::row::{key_value_of, parse as parse_row};
 pub use crate::base::timeout::Timeout;

@@ -27,7 +27,7 @@ mod transfer;
 mod wal;
 
 pub use backend::addresses::Addresses;
-pub use backend::dir::{DataDir, Identity, Owner, is_foreign};
+pub use backend::dir::{DataDir, Identity, Owner, is_foreign, log_dir};
 pub use backend::disk_space::{DiskSpace, volume_bytes};
 pub use backend::exchange::{check_movable, place_member};
 pub use backend::marks::Fence;
@@ -35,7 +35,6 @@ pub use backend::persist::on_damage;
 pub use backend::pin::with_real_paths;
 pub use backend::recover::{Checkpoint, is_reading_abandoned};
 pub use backend::rewrite::DefragmentError;
-pub use backend::rollback::log_dir;
 pub use backend::salvage::{Salvaged, salvage_state};
 pub use base::blocking::blocking;
 pub use base::error::OpenError;

@@ -1,7 +1,6 @@
 //! Access to the state of a stopped member, for tools.
 //!
-//! `open_stopped` locks the data directory and opens the state as a start does, but without the
-//! log.
+//! `open_stopped` opens the state as a start does, but without the log.
 
 use std::path::Path;
 
@@ -56,10 +55,9 @@ impl Drop for StoppedMember {
 /// Blocks.
 ///
 /// # Errors
-/// Fails if the directory is in use, if it has no member, or if the state is damaged or newer than
-/// this version of Kelson. Such a state stays in place.
-pub fn open_stopped(data_dir: &Path) -> Result<StoppedMember, OpenError> {
-    let dir = DataDir::open_existing(data_dir)?;
+/// The state is missing, damaged or newer than this version of Kelson. Such a state stays in place.
+pub fn open_stopped(dir: DataDir) -> Result<StoppedMember, OpenError> {
+    let data_dir = dir.member_dir().parent().unwrap_or(Path::new("."));
     let options = Options { keys_bytes: KEYS_BYTES, ..Options::new(data_dir) };
     let state = match FoundState::read(dir.member_dir(), &options, Depth::Values)? {
         FoundState::Sound(state) => state,
@@ -81,11 +79,11 @@ mod tests {
     #[test]
     fn a_state_without_entries_is_opened() {
         let temp = tempfile::tempdir().expect("a directory");
-        drop(DataDir::open(temp.path()).expect("creates"));
+        let dir = DataDir::open(temp.path()).expect("creates");
         let (durable, _publisher) = DurableIndex::manual(u64::MAX);
         let (store, _) = crate::open(&Options::new(temp.path()), durable).expect("creates");
         store.shutdown();
-        let stopped = open_stopped(temp.path()).expect("opens");
+        let stopped = open_stopped(dir).expect("opens");
         assert_eq!((stopped.reader.applied(), stopped.reader.revision()), (LogId::default(), 1));
     }
 }

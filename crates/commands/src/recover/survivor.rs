@@ -5,7 +5,6 @@ use std::num::NonZeroU64;
 use std::path::Path;
 
 use kelson_member::{PeerAnswer, bump_revision, make_survivor};
-use kelson_storage::DataDir;
 
 use super::args::Flags;
 use super::inspect::{Found, Inspection, name};
@@ -18,7 +17,7 @@ pub(super) fn survivor(flags: Flags<'_>, inspection: &Inspection) -> Result<(), 
     if let Some(refusal) = &found.survey.unfit_to_survive {
         return Err(Failure::error(refusal));
     }
-    let data_dir = || DataDir::open_existing(Path::new(dir)).map_err(Failure::error);
+    let data_dir = || kelson_etcd_files::open_member(Path::new(dir)).map_err(Failure::error);
     if found.survey.is_alone() {
         if !flags.is_on("dry-run") && data_dir()?.is_recovering().map_err(Failure::error)? {
             go_on_alone(flags, found)?;
@@ -68,7 +67,9 @@ pub(super) fn go_on_alone(flags: Flags<'_>, found: &Found) -> Result<(), Failure
     let dir = Path::new(&found.dir);
     let bump = flags.0.get_one::<u64>("bump-revision").copied();
     let set_recovering = |is_on| {
-        DataDir::open_existing(dir).and_then(|it| it.set_recovering(is_on)).map_err(Failure::error)
+        kelson_etcd_files::open_member(dir)
+            .and_then(|it| it.set_recovering(is_on))
+            .map_err(Failure::error)
     };
     set_recovering(true)?;
     let own = found.survey.own().cloned().unwrap_or_default();

@@ -172,7 +172,7 @@ fn scratch(dir: &Path, work_dir: &Path) -> Result<Scratch, ToolError> {
 }
 
 pub(super) fn open(dir: &Path) -> Result<StoppedMember, ToolError> {
-    open_stopped(dir).map_err(|error| match error {
+    kelson_etcd_files::open_member(dir).and_then(open_stopped).map_err(|error| match error {
         OpenError::NoMember { .. } if !dir.exists() => {
             ToolError::new(format!("stat {}: no such file or directory", dir.display()))
         }

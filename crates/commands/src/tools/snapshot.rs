@@ -222,7 +222,7 @@ pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
 
 fn refuse_fenced(dir: &Path) -> Result<(), ToolError> {
     // If it cannot be opened, reading its state says why.
-    let Ok(data_dir) = kelson_storage::DataDir::open_existing(dir) else { return Ok(()) };
+    let Ok(data_dir) = kelson_etcd_files::open_member(dir) else { return Ok(()) };
     let fence = data_dir.identity().map(|own| data_dir.fence(own.member_id)).transpose();
     match fence.map_err(ToolError::new)?.flatten() {
         None => Ok(()),

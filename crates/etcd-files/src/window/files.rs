@@ -9,13 +9,14 @@ use std::path::Path;
 use bytes::Bytes;
 use kelson_storage::OpenError;
 use kelson_storage::hooks::{
-    KELSON_LOG_DIR, PLACEHOLDER, RECORD_FILE, WindowRecord, has_placeholder, is_there, make_dir,
-    names, parse_log_name, replace_file, sync_dir,
+    KELSON_LOG_DIR, PLACEHOLDER, RECORD_FILE, has_placeholder, is_there, make_dir, names,
+    replace_file, sync_dir,
 };
 
 use super::log::{EtcdLogWriter, list, lock, segments};
 use super::notes::{GIVEN_UP_FILE, TIME_FILE};
 use crate::database::Database;
+use crate::last_writer::{WindowRecord, parse_log_name};
 use crate::outside_log::write_note;
 use crate::record::RaftSnapshot;
 use crate::{EtcdFileError, stand_in, wal};

@@ -4,14 +4,13 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use kelson_storage::OpenError;
-use kelson_storage::hooks::{
-    WindowRecord, check_etcd_has_not_written, has_etcd_log, is_there, unknown_writer,
-};
+use kelson_storage::hooks::{has_etcd_log, is_there};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::log::SEGMENT_BYTES;
 use crate::EtcdFileError;
 use crate::database::Database;
+use crate::last_writer::{WindowRecord, check_etcd_has_not_written, unknown_writer};
 use crate::outside_log::OutsideLog;
 use crate::wal::{self, LogEnd};
 

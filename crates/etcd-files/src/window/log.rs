@@ -6,10 +6,11 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use kelson_api::Message;
-use kelson_storage::hooks::{KELSON_FIELD, names, parse_log_name};
+use kelson_storage::hooks::names;
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, fcntl_lock};
 
 use crate::EtcdFileError;
+use crate::last_writer::{KELSON_FIELD, parse_log_name};
 use crate::record::{CRC, ENTRY, EtcdRecord, HardState, METADATA, STATE};
 use crate::record::{RaftEntry, RaftSnapshot};
 use crate::wal::LogEnd;

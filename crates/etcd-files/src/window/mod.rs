@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::LeaseCheckpointRequest;
-use kelson_storage::hooks::{RECORD_FILE, WINDOW_END, WindowRecord, replace_file};
+use kelson_storage::hooks::{RECORD_FILE, WINDOW_END, replace_file};
 use kelson_storage::log::LogCopy;
 use kelson_storage::{DataDir, DiskSpace, OpenError, Reader};
 use parking_lot::Mutex;
@@ -40,6 +40,7 @@ use super::outside_log::OutsideLog;
 use super::quota::{QuotaNeed, QuotaRule};
 use super::record::RaftSnapshot;
 use super::snapshot::SnapshotFile;
+use crate::last_writer::WindowRecord;
 
 /// etcd applies the log after its database at each start. A renewal is due when that log exceeds both a
 /// fixed size and a share of the database, so renewals cost a constant amount for each write.

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use kelson_storage::{Addresses, DataDir, OpenError};
+use kelson_storage::{Addresses, OpenError};
 
 use super::survey::Survey;
 
@@ -22,5 +22,5 @@ pub fn readdress(
     peer_urls: BTreeMap<u64, Vec<String>>,
 ) -> Result<(), OpenError> {
     let since = survey.last.unwrap_or_default();
-    Addresses { since, peer_urls }.write(&DataDir::open_existing(data_dir)?)
+    Addresses { since, peer_urls }.write(&kelson_etcd_files::open_member(data_dir)?)
 }

@@ -49,7 +49,7 @@ pub fn make_survivor(
 /// # Errors
 /// As for a start of this member. The revision is unchanged.
 pub fn bump_revision(data_dir: &Path, by: Option<NonZeroU64>) -> Result<i64, StartError> {
-    let stopped = open_stopped(data_dir)?;
+    let stopped = open_stopped(kelson_etcd_files::open_member(data_dir)?)?;
     let dir = &stopped.data_dir;
     let applied = stopped.reader.applied();
     let by_time =
@@ -111,7 +111,7 @@ impl Replacement {
     /// The data directory is in use, or cannot be written. The old member is still in its place, unless
     /// only the final sync has failed.
     pub fn finish(&self, identity: Identity) -> Result<(), SeedError> {
-        let _old = match DataDir::open_existing(&self.data_dir) {
+        let _old = match kelson_etcd_files::open_member(&self.data_dir) {
             // No process can run on a directory whose identity is damaged, so it needs no lock.
             Err(OpenError::NoMember { .. } | OpenError::Damaged { .. }) => None,
             opened => Some(opened?),

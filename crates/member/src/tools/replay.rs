@@ -7,9 +7,9 @@ use std::{fs, io};
 use kelson_migration::ExportError;
 use kelson_raft::StartError;
 use kelson_raft::internals::replay;
+use kelson_storage::Options;
 use kelson_storage::log::{Log, LogOptions};
 use kelson_storage::offline::KEYS_BYTES;
-use kelson_storage::{DataDir, Options};
 
 /// Makes `copy` a data directory whose state has each entry of the log in `data_dir`. Blocks.
 ///
@@ -19,7 +19,7 @@ pub fn replay_into(data_dir: &Path, copy: &Path) -> Result<(), ExportError> {
     let failed = |error: io::Error| {
         ExportError::Refused(format!("apply the log to a copy in {}: {error}", copy.display()))
     };
-    let source = DataDir::open_existing(data_dir)?;
+    let source = kelson_etcd_files::open_member(data_dir)?;
     let member = copy.join("member");
     fs::create_dir_all(&member).map_err(failed)?;
     for name in ["identity", "state"] {

@@ -13,7 +13,6 @@ use std::time::Duration;
 use rustix::fs::{FlockOperation, flock};
 
 use super::pin::{names_file, pin};
-use super::rollback::{KELSON_LOG_DIR, RECORD_FILE, WindowRecord, has_etcd_written};
 use crate::base::error::{ASK_CHECK, OpenError};
 pub use crate::base::foreign::is_foreign;
 use crate::base::timeout::Timeout;
@@ -27,6 +26,10 @@ const FORMAT: u32 = 1;
 pub const PLACEHOLDER: &[u8] =
     b"This is no database and no backup: the member runs Kelson. Use `etcdctl snapshot save`.\n";
 
+/// The file in `member` that exists during a rollback window.
+pub const RECORD_FILE: &str = "rollback-window";
+/// Kelson's log while `wal` is etcd's, which would delete other files there.
+pub const KELSON_LOG_DIR: &str = "wal.kelson";
 /// A file in the directory of etcd's log. etcd takes it for a sign of a log, and fails if it finds no other.
 pub const NOTE_FILE: &str = "taken-over-by-kelson.wal";
 
@@ -207,16 +210,15 @@ impl DataDir {
         self.member_dir.join("state")
     }
 
-    /// Like [`DataDir::open`], but only for a directory that already has a member.
+    /// Like [`DataDir::lock`], but only for a directory that already has a member.
     ///
     /// # Errors
     /// The same, and `NoMember` if there is no member.
-    pub fn open_existing(data_dir: &Path) -> Result<Self, OpenError> {
+    pub fn lock_existing(data_dir: &Path) -> Result<Self, OpenError> {
         let member_dir = data_dir.join("member");
-        refuse_etcd(&member_dir)?;
         for name in ["identity", "wal", "state"] {
             if is_there(&member_dir.join(name))? {
-                return Self::open(data_dir);
+                return Self::lock(data_dir);
             }
         }
         Err(OpenError::NoMember { path: data_dir.to_owned() })
@@ -339,6 +341,14 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), OpenError> {
     sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
+/// The directory of Kelson's log in the directory `member`.
+#[must_use]
+pub fn log_dir(member_dir: &Path) -> PathBuf {
+    let beside = member_dir.join(KELSON_LOG_DIR);
+    // If the system cannot tell, reading the log reports that.
+    if beside.try_exists().unwrap_or(true) { beside } else { member_dir.join("wal") }
+}
+
 /// After a rollback window, gives the log its usual name. It stays where it is if `wal` is a mount point,
 /// or has other files.
 fn move_log_into_place(member_dir: &Path) -> Result<(), OpenError> {
@@ -354,26 +364,10 @@ fn move_log_into_place(member_dir: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Whether Kelson has a member here, and etcd's log does not show that etcd has run since. A start asks
-/// more: see `etcd::EtcdFiles`.
-pub fn has_current_member(member_dir: &Path) -> Result<bool, OpenError> {
-    if !is_there(&identity_path(member_dir))? {
-        return Ok(false);
-    }
-    if has_placeholder(member_dir)? {
-        return Ok(true);
-    }
-    let record = WindowRecord::read(member_dir)?;
-    let log_dir = member_dir.join(record.map_or("wal".into(), |record| record.log_dir));
-    Ok(!has_etcd_log(&log_dir)? || !has_etcd_written(&log_dir)?)
-}
-
 /// Refuses a data directory of etcd. etcd keeps a bbolt file in `snap`, and the names of its log
 /// files consist of two numbers.
-fn refuse_etcd(member_dir: &Path) -> Result<(), OpenError> {
-    // An etcd that was started by mistake may have left a `snap` directory.
-    let is_ours = has_current_member(member_dir)?;
-    if !is_ours && (has_etcd_snap(member_dir)? || has_etcd_log(&member_dir.join("wal"))?) {
+pub fn refuse_etcd(member_dir: &Path) -> Result<(), OpenError> {
+    if has_etcd_snap(member_dir)? || has_etcd_log(&member_dir.join("wal"))? {
         return Err(OpenError::ForeignData { path: member_dir.to_owned() });
     }
     Ok(())

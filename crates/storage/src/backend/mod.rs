@@ -16,7 +16,6 @@ pub(crate) mod pin;
 pub(crate) mod pointer;
 pub(crate) mod recover;
 pub(crate) mod rewrite;
-pub(crate) mod rollback;
 pub(crate) mod salvage;
 mod state_error;
 pub(crate) mod values;

@@ -96,7 +96,7 @@ fn contents(data_dir: &Path) -> String {
     let part = data_dir.join("import.part");
     let applied = support::applied_in(&part);
     assert_ne!(applied, LogId::default());
-    let member = open_stopped(&part).unwrap();
+    let member = open_stopped(kelson_storage::DataDir::lock_existing(&part).unwrap()).unwrap();
     // A snapshot has the rows and all tables.
     let chunks = SnapshotFile::of(&member.reader).unwrap().chunks.map(|chunk| chunk.unwrap());
     let (bytes, sum) = chunks.fold((0, 0), |(bytes, sum), chunk| {

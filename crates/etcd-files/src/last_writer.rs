@@ -6,14 +6,11 @@ use std::io::{self, BufReader, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use crate::base::error::OpenError;
+use kelson_storage::hooks::{RECORD_FILE, has_etcd_log, has_placeholder, is_there, refuse_etcd};
+use kelson_storage::{DataDir, OpenError};
 
-/// The file in `member` with the [`WindowRecord`].
-pub const RECORD_FILE: &str = "rollback-window";
-/// Kelson's log while `wal` is etcd's, which would delete other files there.
-pub const KELSON_LOG_DIR: &str = "wal.kelson";
 /// Each record that Kelson writes to etcd's log begins with this field, which etcd ignores.
-pub const KELSON_FIELD: [u8; 3] = [0xc0, 0x3e, 0x01];
+pub(crate) const KELSON_FIELD: [u8; 3] = [0xc0, 0x3e, 0x01];
 
 const FRAME_BYTES: usize = 8;
 /// A frame, and enough of its record to tell who has written it.
@@ -26,20 +23,20 @@ const ADVICE: &str = "put the missing files back; or, only if etcd has not run h
 
 /// What a member keeps about its rollback window.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WindowRecord {
+pub(crate) struct WindowRecord {
     /// The last entry of etcd's log at the takeover.
-    pub opened_at: u64,
+    pub(crate) opened_at: u64,
     /// The time of the takeover, for people. Unit: milliseconds since 1970.
-    pub etcd_seen_ms: u64,
+    pub(crate) etcd_seen_ms: u64,
     /// The inode of `member`. A copy of the directory has another, and does not own a log outside.
-    pub inode: u64,
+    pub(crate) inode: u64,
     /// The directory of etcd's log, relative to `member` unless it comes from `--wal-dir`.
-    pub log_dir: PathBuf,
+    pub(crate) log_dir: PathBuf,
 }
 
 impl WindowRecord {
     /// `None` if the file is missing or damaged. That proves nothing about the window.
-    pub fn read(member_dir: &Path) -> Result<Option<Self>, OpenError> {
+    pub(crate) fn read(member_dir: &Path) -> Result<Option<Self>, OpenError> {
         let path = member_dir.join(RECORD_FILE);
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -61,7 +58,7 @@ impl WindowRecord {
     }
 
     /// The bytes of its file.
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let Self { opened_at, etcd_seen_ms, inode, log_dir } = self;
         let numbers =
             format!("opened-at {opened_at}\netcd-seen-ms {etcd_seen_ms}\ninode {inode}\nlog ");
@@ -69,23 +66,41 @@ impl WindowRecord {
     }
 }
 
-/// The directory of Kelson's log in the directory `member`.
-#[must_use]
-pub fn log_dir(member_dir: &Path) -> PathBuf {
-    let beside = member_dir.join(KELSON_LOG_DIR);
-    // If the system cannot tell, reading the log reports that.
-    if beside.try_exists().unwrap_or(true) { beside } else { member_dir.join("wal") }
+/// Locks the directory of a stopped member for a tool.
+///
+/// # Errors
+/// It has no member, is in use, or etcd has run there since Kelson has.
+pub fn open_member(data_dir: &Path) -> Result<DataDir, OpenError> {
+    let member_dir = data_dir.join("member");
+    if !has_current_member(&member_dir)? {
+        refuse_etcd(&member_dir)?;
+    }
+    DataDir::lock_existing(data_dir)
+}
+
+/// Whether Kelson has a member here, and etcd's log does not show that etcd has run since. A start asks
+/// more: see `EtcdFiles`.
+pub(crate) fn has_current_member(member_dir: &Path) -> Result<bool, OpenError> {
+    if !is_there(&member_dir.join("identity"))? {
+        return Ok(false);
+    }
+    if has_placeholder(member_dir)? {
+        return Ok(true);
+    }
+    let record = WindowRecord::read(member_dir)?;
+    let log_dir = member_dir.join(record.map_or("wal".into(), |record| record.log_dir));
+    Ok(!has_etcd_log(&log_dir)? || !has_etcd_written(&log_dir)?)
 }
 
 /// The sequence number and the index in the name of a file of etcd's log.
-pub fn parse_log_name(name: &str) -> Option<(u64, u64)> {
+pub(crate) fn parse_log_name(name: &str) -> Option<(u64, u64)> {
     let (sequence, index) = name.strip_suffix(".wal")?.split_once('-')?;
     Some((u64::from_str_radix(sequence, 16).ok()?, u64::from_str_radix(index, 16).ok()?))
 }
 
 /// Whether etcd has promised anything that Kelson's files lack. Kelson begins a new file of etcd's log at each
 /// start, so any record of etcd in the last file is newer.
-pub fn has_etcd_written(log_dir: &Path) -> Result<bool, OpenError> {
+pub(crate) fn has_etcd_written(log_dir: &Path) -> Result<bool, OpenError> {
     search_last_file(log_dir, |file| {
         let mut input = BufReader::with_capacity(1 << 18, file);
         let mut head = [0; HEAD_BYTES];
@@ -106,7 +121,7 @@ pub fn has_etcd_written(log_dir: &Path) -> Result<bool, OpenError> {
 
 /// For a damaged log, whose records cannot be followed: fails if anything in its last file looks like a
 /// record of etcd.
-pub fn check_etcd_has_not_written(log_dir: &Path) -> Result<(), OpenError> {
+pub(crate) fn check_etcd_has_not_written(log_dir: &Path) -> Result<(), OpenError> {
     let search = |mut file: File| {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
@@ -119,7 +134,7 @@ pub fn check_etcd_has_not_written(log_dir: &Path) -> Result<(), OpenError> {
 }
 
 /// The refusal of a member whose files may be older than etcd's.
-pub fn unknown_writer(log_dir: &Path, why: &str) -> OpenError {
+pub(crate) fn unknown_writer(log_dir: &Path, why: &str) -> OpenError {
     let reason = format!("etcd's log cannot tell whether etcd has run: {why}");
     OpenError::Damaged { path: log_dir.to_owned(), reason, advice: ADVICE }
 }
