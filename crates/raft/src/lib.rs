@@ -61,4 +61,3 @@ pub use snapshot::blocking_throttle::BlockingThrottle;
 pub use storage::last_request::last_request;
 pub use storage::status::{NodeCounters, Status};
 pub use storage::waiters::ProposalTimes;
-pub use transport::frames::{FrameObserver, is_frames_request};

@@ -50,7 +50,6 @@ use crate::snapshot::purge::Retention;
 use crate::storage::state_machine::{Raft, SharedStore};
 use crate::storage::status::Status;
 use crate::transport::forwarded::Forwarded;
-use crate::transport::frames::Offers;
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::pipeline::Pipeline;
 
@@ -78,7 +77,6 @@ struct Inner {
     campaign: Campaign,
     heartbeats: Heartbeats,
     pipeline: Pipeline,
-    offers: Offers,
     forwarded: Arc<Forwarded>,
     leadership_transfer: LeadershipTransfer,
     succession: Arc<Succession>,

@@ -42,7 +42,6 @@ use crate::storage::state_machine::{Raft, SharedStore, StateMachine};
 use crate::storage::status::{self, Status, StatusTiming};
 use crate::storage::waiters::Waiters;
 use crate::transport::forwarded::Forwarded;
-use crate::transport::frames::{Offers, Timing};
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::network::Network;
 use crate::transport::pipeline::Pipeline;
@@ -76,7 +75,6 @@ pub(super) async fn start(
             base.progress.clone(),
             config.unsynced_bytes_max(),
         ),
-        offers: Offers::new(Timing::of(&base.peers)),
         raft: consensus.raft,
         store: base.store,
         log: base.log,

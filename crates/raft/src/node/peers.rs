@@ -33,7 +33,6 @@ impl Node {
             campaign: inner.campaign.clone(),
             heartbeats: inner.heartbeats.clone(),
             pipeline: inner.pipeline.clone(),
-            offers: inner.offers.clone(),
             forwarded: inner.forwarded.clone(),
             status: inner.status.clone(),
         };

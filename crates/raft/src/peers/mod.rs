@@ -198,14 +198,6 @@ impl Peers {
         self.inner.recorded_urls.lock().entry(id).or_insert(urls);
     }
 
-    pub(crate) fn election_timeout(&self) -> Duration {
-        self.inner.election_timeout
-    }
-
-    pub(crate) fn own_id(&self) -> u64 {
-        self.inner.identity.member_id
-    }
-
     /// Opens a byte stream to a member. Returns its URL, too.
     pub async fn connect(&self, id: u64) -> io::Result<(Box<dyn PeerIo>, String)> {
         self.inner.connect(id).await

@@ -2,7 +2,6 @@
 
 mod commit_notices;
 pub(crate) mod forwarded;
-pub(crate) mod frames;
 mod heartbeat_client;
 pub(crate) mod heartbeats;
 pub(crate) mod network;

@@ -31,7 +31,6 @@ use crate::peers::{NamedDataDir, Peers};
 use crate::snapshot::purge::lagging;
 use crate::snapshot::{self, Transfers};
 use crate::transport::commit_notices::with_notices_merged;
-use crate::transport::frames::Move;
 use crate::transport::heartbeat_client::HeartbeatClient;
 
 /// A stream is dropped when its peer leaves a request unanswered for this number of election
@@ -124,7 +123,6 @@ impl MemberClient {
         &self,
         client: &mut HeartbeatClient,
         request: &AppendEntriesRequest<TypeConfig>,
-        patience: Duration,
     ) -> AppendOutcome {
         let begun = Instant::now();
         // In a heartbeat, openraft puts the last entry here that it knows the member to have.
@@ -133,7 +131,7 @@ impl MemberClient {
         }
         note_committed(&self.network.progress, request);
         let call = async {
-            let reply = client.send(wire::encode_append_request(request), patience).await?;
+            let reply = client.send(wire::encode_append_request(request)).await?;
             let result = check_result(&self.link, &request.vote, reply.get_ref())?;
             Ok(reply.map(|_| result))
         };
@@ -181,14 +179,12 @@ impl MemberClient {
         // If the replies are dropped, end the request stream too, because its successor takes
         // entries from the same source.
         let (stop_requests, stopped) = oneshot::channel();
-        let requests = requests.take_until(stopped).boxed();
-        let (to_frames, requests) = Move::to_member(requests, &self.network.peers, self.target);
+        let requests = requests.take_until(stopped);
         let mut client = self.link.bulk();
         let call = async {
             let reply = client.append(requests).await?;
             let data_dir = self.network.peers.named_data_dir(self.target, reply.metadata());
-            let metadata = reply.metadata().clone();
-            Ok(reply.map(|replies| (to_frames.replies(&metadata, replies), data_dir)))
+            Ok(reply.map(|replies| (replies, data_dir)))
         };
         // The entries of the last stream may still fill a slow connection.
         let mut lag = lagging(
@@ -286,7 +282,7 @@ fn line_time(bytes: &AtomicU64) -> Duration {
 
 /// The replies on a stream of entries.
 struct AppendReplies {
-    replies: BoxStream<'static, Result<peer::AppendReply, Status>>,
+    replies: tonic::Streaming<peer::AppendReply>,
     data_dir: NamedDataDir,
     /// The number of requests that were sent and not answered yet.
     unanswered: Arc<AtomicU64>,
@@ -403,15 +399,15 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> AppendOutcome {
-        self.heartbeat(&mut self.heartbeat_client(), &request, option.hard_ttl()).await
+        self.heartbeat(&mut self.heartbeat_client(), &request).await
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         mut input: S,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -421,8 +417,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                 let mut client = client.lock().await;
                 let mut results = Vec::new();
                 while let Some(request) = input.next().await {
-                    results
-                        .push(Ok(self.heartbeat(&mut client, &request, option.hard_ttl()).await?));
+                    results.push(Ok(self.heartbeat(&mut client, &request).await?));
                 }
                 return Ok(Box::pin(futures::stream::iter(results)) as BoxStream<'s, AppendOutcome>);
             }

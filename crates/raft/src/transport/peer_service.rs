@@ -5,9 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use futures::{FutureExt, StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt};
 use kelson_api::peer::forward_reply::Outcome;
 use kelson_api::peer::heartbeats_server::{self, HeartbeatsServer};
 use kelson_api::peer::peer_server::{Peer, PeerServer};
@@ -41,7 +40,6 @@ use crate::snapshot::{self, Transfers};
 use crate::storage::state_machine::Raft;
 use crate::storage::status;
 use crate::transport::forwarded::Forwarded;
-use crate::transport::frames::Offers;
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::pipeline::Pipeline;
 use crate::transport::replies::with_repeats_held;
@@ -65,7 +63,6 @@ pub(crate) struct PeerService {
     pub(crate) campaign: Campaign,
     pub(crate) heartbeats: Heartbeats,
     pub(crate) pipeline: Pipeline,
-    pub(crate) offers: Offers,
     pub(crate) forwarded: Arc<Forwarded>,
     pub(crate) status: watch::Receiver<status::Status>,
 }
@@ -167,19 +164,12 @@ impl PeerService {
         Ok(wire::encode_append_result(&response))
     }
 
-    /// Completes when consensus has stopped.
-    fn stopped(&self) -> BoxFuture<'static, ()> {
-        let mut status = self.status.clone();
-        async move { while status.changed().await.is_ok() {} }.boxed()
-    }
-
     pub(crate) fn routes(self) -> Routes {
-        let offers = self.offers.clone();
         let service = Arc::new(self);
         let server = PeerServer::from_arc(Arc::clone(&service))
             .max_decoding_message_size(MESSAGE_MAX)
             .max_encoding_message_size(MESSAGE_MAX);
-        Routes::new(server).add_service(HeartbeatsServer::from_arc(service)).add_service(offers)
+        Routes::new(server).add_service(HeartbeatsServer::from_arc(service))
     }
 }
 
@@ -230,8 +220,7 @@ impl heartbeats_server::Heartbeats for PeerService {
                 Ok(HeartbeatReply { append: Some(reply), is_unwatched })
             }
         };
-        let answer = |requests: Messages<_>| self.peers.reply(requests.and_then(answer).boxed());
-        Ok(self.offers.serve(requests, self.stopped(), answer))
+        Ok(self.peers.reply(requests.and_then(answer).boxed()))
     }
 }
 
@@ -247,8 +236,7 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (metadata, _, requests) = request.into_parts();
         let from = self.peers.check_sender(&metadata)?;
-        let answer = |requests| self.answer_appends(from, &metadata, requests);
-        Ok(self.offers.serve(requests, self.stopped(), answer))
+        Ok(self.answer_appends(from, &metadata, requests.boxed()))
     }
 
     async fn heartbeat(

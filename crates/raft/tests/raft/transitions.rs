@@ -34,6 +34,8 @@ async fn join(test_cluster: &TestCluster, through: &Member, name: &str) -> Membe
     let joined = Member::start(config, listener).await;
     eventually(|| through.node.voters().contains(&id).then_some(())).await;
     ready(&joined).await;
+    // While the membership is joint, the old voters are needed, too.
+    eventually(|| (!joined.node.status().awaits_vote).then_some(())).await;
     joined.publish().await;
     joined
 }

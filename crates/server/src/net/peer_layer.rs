@@ -9,7 +9,6 @@ use bytes::Bytes;
 use futures::TryFutureExt;
 use http::{Request, Response};
 use hyper::body::{Body, Frame, SizeHint};
-use kelson_raft::{FrameObserver, is_frames_request};
 use kelson_storage::Reader;
 use prometheus::IntCounter;
 use tokio::runtime::Handle;
@@ -24,8 +23,7 @@ use crate::metrics::Metrics;
 const SENDER: &str = "kelson-from";
 
 /// The calls that run on the thread of consensus, where they arrive. Others may take long.
-const BRIEF_CALLS: [&str; 5] = [
-    "/kelson.peer.Frames/",
+const BRIEF_CALLS: [&str; 4] = [
     "/kelson.peer.Heartbeats/",
     "/kelson.peer.Peer/",
     "/kelson.peer.Side/Version",
@@ -70,10 +68,7 @@ impl PeerGrpcService {
             Some(counters) => tonic::body::Body::new(CountedBody { body, counters, is_request }),
             None => body,
         };
-        let mut request = request.map(|body| counted(body, true));
-        if let Some(counters) = counters.as_ref().filter(|_| is_frames_request(&request)) {
-            request.extensions_mut().insert(Arc::clone(counters));
-        }
+        let request = request.map(|body| counted(body, true));
         let is_brief = BRIEF_CALLS.iter().any(|path| request.uri().path().starts_with(path));
         let call = routes.oneshot(request).unwrap_or_else(|never| match never {});
         let response = if is_brief {
@@ -117,6 +112,14 @@ impl MemberCounters {
             }
         }))
     }
+}
+
+/// Counts what the bodies of a call carry.
+trait FrameObserver: Send + Sync {
+    fn received(&self, bytes: usize);
+    fn sent(&self, bytes: usize);
+    /// The request could not be read to its end.
+    fn failed(&self);
 }
 
 impl FrameObserver for MemberCounters {

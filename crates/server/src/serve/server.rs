@@ -250,9 +250,7 @@ impl Server {
         let standby = self.standby.subscribe();
         let handler = move |request: Request<tonic::body::Body>| {
             let http = http.clone();
-            let is_grpc =
-                GrpcService::is_grpc(&request) || kelson_raft::is_frames_request(&request);
-            let service = is_grpc.then(|| grpc.borrow().clone());
+            let service = GrpcService::is_grpc(&request).then(|| grpc.borrow().clone());
             let standby = *standby.borrow();
             async move {
                 match service {

@@ -131,7 +131,7 @@ pub(super) async fn serve_http<F: Future<Output = Response<Body>> + Send + 'stat
             async { Ok::<_, io::Error>(response.await) }
         });
         tokio::spawn(async {
-            Builder::new(TokioExecutor::new()).serve_connection_with_upgrades(stream, service).await
+            Builder::new(TokioExecutor::new()).serve_connection(stream, service).await
         });
     }
 }

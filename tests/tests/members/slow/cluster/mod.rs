@@ -72,16 +72,12 @@ async fn members_speak_tls_with_certificates_of_their_own_making() {
     all_see_all(&cluster, &[0, 1, 2], "auto").await;
 }
 
-/// A failed upgrade would go unnoticed, because the streams then stay on gRPC.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_between_members_move_to_frames_and_are_still_counted() {
+async fn streams_between_members_are_counted() {
     for scheme in ["http", "https"] {
-        let flags = ["--peer-auto-tls", "--log-level=debug", CALM].map(str::to_owned);
+        let flags = ["--peer-auto-tls", CALM].map(str::to_owned);
         let cluster = Cluster::start(&kelson_binary(), 3, scheme, &flags);
         let leader = cluster.leader().await;
-        eventually("the entries and heartbeats for both followers move", || {
-            cluster.log(leader).matches("a stream moves to plain frames").count() >= 4
-        });
         let value = "x".repeat(1 << 20);
         calls::put(&cluster.channel(leader), request::put("large", &value)).await;
         for follower in followers_of(leader) {
