@@ -25,7 +25,7 @@ use crate::transfer::{ReceivedState, StateReceiver, TransferError};
 
 /// Limits, in pairs and bytes, of what is written and flushed together.
 const STEP_PAIRS: usize = 4096;
-const STEP_BYTES: usize = 4 << 20;
+const STEP_BYTES: usize = 16 << 20;
 
 /// Largest revision that is accepted. No store reaches it, and later increments cannot overflow.
 pub const REVISION_MAX: i64 = i64::MAX / 4;

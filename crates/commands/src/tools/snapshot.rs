@@ -38,8 +38,12 @@ pub(super) fn status(matches: &ArgMatches) -> Result<(), ToolError> {
     offline::must_exist(&path)?;
     refuse_backup(&path)?;
     let database = Database::open(&path).map_err(ToolError::new)?;
-    let status = database.status().map_err(ToolError::new)?;
-    if let DigestCheck::Differs { .. } = check_digest(&path).map_err(ToolError::new)? {
+    let (status, digest) = std::thread::scope(|threads| {
+        let digest = threads.spawn(|| check_digest(&path));
+        (database.status(), digest.join().expect("hashing does not panic"))
+    });
+    let status = status.map_err(ToolError::new)?;
+    if let DigestCheck::Differs { .. } = digest.map_err(ToolError::new)? {
         return Err(ToolError::new(format!(
             "{} is not what was saved: its sha256 differs from the one at its end",
             path.display()
