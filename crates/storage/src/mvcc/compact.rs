@@ -7,6 +7,7 @@
 //! they are split into slices. Without the sorting, each slice would touch nearly every leaf of the
 //! database, and each leaf would be read and written again for a few rows, slice after slice.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,8 +20,10 @@ use crate::base::types::{CompactionTicket, RevisionKey};
 
 /// Number of keys visited per acquisition of the index lock.
 const STEP: usize = 256;
-/// Number of rows that are sorted together. Their revision keys take 24 MiB.
-const SORTED_ROWS: usize = 1 << 20;
+/// Most rows that are sorted together. Their revision keys take 24 MiB, but at most this part of the memory for
+/// keys, or that of the least number.
+const SORTED_ROWS: RangeInclusive<usize> = 1 << 16..=1 << 20;
+const SORTED_PART: usize = 16;
 
 /// Keeps the rows of one revision on disk until it is dropped, even if they are compacted in the
 /// meantime.
@@ -83,6 +86,8 @@ pub(crate) fn run(state: &State, throttle: CompactionThrottle) {
 fn compact(state: &State, revision: i64, epoch: u64, throttle: CompactionThrottle) -> bool {
     let start = Instant::now();
     let mut removed_rows = RemovedRows::new();
+    let fitting = state.memory.keys_max as usize / SORTED_PART / size_of::<(RevisionKey, bool)>();
+    let sorted_rows = fitting.clamp(*SORTED_ROWS.start(), *SORTED_ROWS.end());
     let mut after: Option<Box<[u8]>> = None;
     loop {
         let mut is_last = false;
@@ -108,7 +113,7 @@ fn compact(state: &State, revision: i64, epoch: u64, throttle: CompactionThrottl
             // Belongs to this index, because the index lock is held.
             state.persister()
         };
-        if is_last || removed_rows.len() >= SORTED_ROWS {
+        if is_last || removed_rows.len() >= sorted_rows {
             removed_rows.sort_unstable();
             if !remove_in_slices(state, &persister, &removed_rows, revision, is_last, throttle) {
                 return false;

@@ -53,6 +53,9 @@ pub(crate) use reads::{Scan, Scanned};
 const QUEUE_BYTES: u64 = 256 << 20;
 /// On a small volume it is this part of that, because the log keeps the entries of these deltas.
 const QUEUE_VOLUME_PART: u64 = 8;
+/// The parts of a large entry get this part of the queue. They are mostly deletions, which come when memory is
+/// full, and whose short rows take twice what they count.
+const QUEUE_PARTS_PART: usize = 4;
 /// Limit for compaction slices that wait for removal. At the limit `remove_rows` blocks, which
 /// slows down the compaction thread.
 const QUEUE_SLICES: usize = 4;
@@ -223,7 +226,7 @@ impl Persister {
         let is_begun = is_part || delta.earlier_rows > 0;
         let mut queue = self.shared.queue.lock();
         // An entry that has begun ends also on a full disk: the member must be able to start and to stop.
-        while queue.bytes > self.shared.queue_bytes
+        while queue.bytes > self.shared.queue_bytes / if is_part { QUEUE_PARTS_PART } else { 1 }
             && !queue.is_closed()
             && !(is_begun && queue.lacks_room)
         {

@@ -29,7 +29,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS_AHEAD: usize = 8;
 /// Limit for prepared chunks that wait for the caller. They are many, so that the reading goes on
 /// while the caller is busy with what it has.
-const PARTS_AHEAD: usize = 128;
+const PARTS_AHEAD: usize = 48;
 /// Values are not skipped unless they take this many times the size of sled's cache. Fewer are read in
 /// a fraction of a second.
 const SKIPPED_CACHES: u64 = 4;
