@@ -15,6 +15,11 @@ const VALUES_EIGHTHS: u64 = 3;
 const WORKING_MIN: u64 = 352 << 20;
 /// Values keep this part of any limit.
 const VALUES_PART: u64 = 16;
+/// Each queue and cache of the store gets this part of the limit beyond `WITHOUT_QUEUES`, and at least `QUEUE_MIN`.
+/// Under a small limit, larger ones would not fit beside keys that fill their part.
+const QUEUE_PART: u64 = 16;
+const WITHOUT_QUEUES: u64 = 128 << 20;
+const QUEUE_MIN: u64 = 8 << 20;
 /// The part of the disk for the database, in fifths: a defragmentation needs the same again, and the
 /// log needs some room.
 const QUOTA_FIFTHS: u64 = 2;
@@ -45,10 +50,11 @@ pub(super) fn divide(limit: u64, storage: &mut Options) {
     let values =
         limit.saturating_sub(WORKING_MIN).clamp(limit / VALUES_PART, limit / 8 * VALUES_EIGHTHS);
     storage.values_bytes = i64::try_from(values).unwrap_or(i64::MAX);
-    storage.written_bytes = (limit / 16).max(storage.sled_cache_bytes);
-    storage.checkpoint_bytes = storage.checkpoint_bytes.min(storage.written_bytes);
-    let recent = usize::try_from(limit / 16).unwrap_or(usize::MAX);
-    storage.recent_bytes = storage.recent_bytes.min(recent);
+    let queue = (limit.saturating_sub(WITHOUT_QUEUES) / QUEUE_PART).max(QUEUE_MIN);
+    storage.written_bytes = queue;
+    storage.sled_cache_bytes = storage.sled_cache_bytes.min(queue);
+    storage.checkpoint_bytes = storage.checkpoint_bytes.min(queue);
+    storage.recent_bytes = storage.recent_bytes.min(usize::try_from(queue).unwrap_or(usize::MAX));
 }
 
 #[cfg(test)]
