@@ -57,9 +57,14 @@ impl Found {
 
     /// What to do about damaged files.
     pub(crate) fn advice(&self, config: &NodeConfig, way: Way) -> String {
+        let is_alone = matches!(self.facts.own, Own::Member(Member { others: Others::None, .. }));
         let mut advice = match way {
-            Way::OldBinary => format!(
+            Way::OldBinary if is_alone => format!(
                 "delete nothing: {}; only if etcd fails, too, {SALVAGE}",
+                old_binary(config)
+            ),
+            Way::OldBinary => format!(
+                "delete nothing: {}; only if etcd fails, too, {REPLACE}; if no other member is sound, {SALVAGE}",
                 old_binary(config)
             ),
             Way::Fetch => format!(
