@@ -3,7 +3,7 @@
 //! All tables share one tree, and the first byte of a key selects the table. Each value ends with a
 //! CRC-32C of its key and payload, which detects changed bytes and values under the wrong key.
 //! Invalid bytes from a file never cause a panic. docs/internals/STORAGE_FORMAT.md describes the layout.
-//! Numeric codes are assigned by hand and never reused.
+//! Numeric codes are assigned by hand and never reused, so all of them stand in this one file.
 
 use std::ops::Range;
 
@@ -123,7 +123,7 @@ pub(crate) fn rows_from(from: RevisionKey) -> Range<Vec<u8>> {
 /// [`Tables::unfinished_after`].
 pub(super) fn unfinished_rows(tally: Option<Bytes>) -> Range<Vec<u8>> {
     let mut tables = Tables::default();
-    // Whoever reads the tables reports a damaged pair.
+    // A damaged tally is ignored here, because the scan of the tables reports it.
     let _ = tally.map(|value| tables.add_pair(TALLY, &value));
     let after = |main: i64| rows_from(RevisionKey { main: main.saturating_add(1), sub: 0 });
     tables.unfinished_after.map(after).unwrap_or_default()
