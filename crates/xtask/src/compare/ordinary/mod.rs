@@ -1,19 +1,19 @@
 //! Ordinary operations through gRPC, JSON and the commands, with etcd's Go client and etcdctl. Each server
 //! does all of them in a row on a new cluster, and each round reverses the order of the servers.
 
+mod chores;
+
 use std::error::Error;
-use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use kelson_testkit::member::{Member, command};
+use kelson_testkit::member::Member;
 
 use super::table::median;
 use super::{Cluster, Options, Peer};
 use crate::binaries::root;
 use crate::peers::{self, capture};
-use crate::servers;
 
 /// Selects this measurement on the command line.
 pub(super) const NAME: &str = "ordinary";
@@ -78,7 +78,7 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
 
 impl Run<'_> {
     fn all(mut self) -> Result<Vec<Sample>, Box<dyn Error>> {
-        let mut empty = Member::new(&self.peer.binary, &servers::FLAGS.map(str::to_owned));
+        let mut empty = self.member();
         let wall = seconds(|| empty.try_spawn())?;
         self.note("start empty", wall, None);
         drop(empty);
@@ -88,8 +88,7 @@ impl Run<'_> {
         let dir = tempfile::tempdir()?;
         let snapshot = dir.path().join("snapshot.db");
         self.etcdctl("snapshot save", &["snapshot", "save", &snapshot.to_string_lossy()])?;
-        let status = capture(self.ctl().args(["get", "none", "--write-out=json"]))?;
-        let revision = &serde_json::from_str::<serde_json::Value>(&status)?["header"]["revision"];
+        let revision = self.revision_at(&self.cluster.running.endpoint(0))?;
         self.etcdctl("compaction", &["compaction", "--physical", &revision.to_string()])?;
         self.etcdctl("defragmentation", &["defrag"])?;
         let member = &mut self.cluster.running.members[0];
@@ -99,32 +98,13 @@ impl Run<'_> {
         })?;
         self.note("stop and start", wall, None);
         self.call("lists after a start", "list 10 kB at once")?;
+        self.mirror()?;
+        self.join()?;
         self.etcdctl("delete a prefix", &["del", "--prefix", "/small/"])?;
         self.cluster.running.members.iter_mut().for_each(Member::kill);
-        self.restore(&snapshot, dir.path().join("restored"))?;
+        self.restore(&snapshot, dir.path())?;
+        self.take_over(&snapshot)?;
         Ok(self.samples)
-    }
-
-    /// Each server's own tool reads its snapshot.
-    fn restore(&mut self, snapshot: &Path, data_dir: PathBuf) -> Result<(), String> {
-        let is_etcd = self.peer.name == self.options.pair[0].name;
-        let tool = if is_etcd { self.tools.join("etcdutl") } else { self.peer.binary.clone() };
-        let run = |words: &[&OsStr]| capture(command(&tool).arg("snapshot").args(words)).map(drop);
-        let wall = seconds(|| run(&["status".as_ref(), snapshot.as_ref()]))?;
-        self.note("snapshot status", wall, None);
-        let mut member = Member::new(&self.peer.binary, &servers::FLAGS.map(str::to_owned));
-        member.data_dir = data_dir.clone();
-        let wall = seconds(|| {
-            run(&[
-                "restore".as_ref(),
-                snapshot.as_ref(),
-                "--data-dir".as_ref(),
-                data_dir.as_ref(),
-            ])?;
-            member.try_spawn()
-        })?;
-        self.note("snapshot restore and start", wall, None);
-        Ok(())
     }
 
     /// Lets the Go client do an operation.
