@@ -25,7 +25,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Short rows on disk lie in the order of their revisions, so each chunk may decompress all their leaves. A chunk
 /// therefore grows by the memory of these rows, up to this part of the memory for keys, and this many bytes.
 const DISK_CHUNK_PART: i64 = 16;
-const DISK_CHUNK_MAX: i64 = 32 << 20;
+const DISK_CHUNK_MAX: i64 = 256 << 20;
 /// Memory of such a row beside its bytes, while it is read. Unit: bytes.
 const READ_ROW_COST: usize = 256;
 
