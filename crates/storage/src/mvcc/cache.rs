@@ -1,14 +1,18 @@
-//! Rows that were read from disk lately. A row never changes, so nothing here becomes outdated.
+//! Rows that were read from disk or decompressed lately. A row never changes, so nothing here becomes outdated.
 
 use std::collections::HashMap;
+use std::hash::BuildHasher;
 
-use bytes::Bytes;
+use foldhash::fast::FixedState;
+use kelson_api::mvccpb::KeyValue;
 use parking_lot::Mutex;
 
 use crate::base::types::RevisionKey;
 
-/// Memory of a cached row in addition to its bytes. Unit: bytes.
-const ROW_COST: usize = 128;
+/// Memory of a cached row in addition to its key and value. Unit: bytes.
+const ROW_COST: usize = 320;
+/// Number of rows whose first read the cache can remember.
+const FIRST_READS: usize = 1 << 16;
 
 /// A cache that forgets the rows that were not used for the longest time, half of them at once.
 pub(crate) struct RowCache {
@@ -17,11 +21,15 @@ pub(crate) struct RowCache {
     halves: Mutex<Halves>,
 }
 
+type Half = HashMap<RevisionKey, KeyValue, FixedState>;
+
 #[derive(Default)]
 struct Halves {
-    recent: HashMap<RevisionKey, Bytes>,
+    recent: Half,
     recent_bytes: usize,
-    older: HashMap<RevisionKey, Bytes>,
+    older: Half,
+    /// Fingerprints of the rows that were offered, each in the slot that its hash selects.
+    offered: Vec<u16>,
 }
 
 impl RowCache {
@@ -29,34 +37,66 @@ impl RowCache {
         Self { half_max: bytes_max / 2, halves: Mutex::default() }
     }
 
-    pub(crate) fn get(&self, key: RevisionKey) -> Option<Bytes> {
+    pub(crate) fn has(&self, at: RevisionKey) -> bool {
+        let halves = self.halves.lock();
+        halves.recent.contains_key(&at) || halves.older.contains_key(&at)
+    }
+
+    pub(crate) fn get(&self, at: RevisionKey) -> Option<KeyValue> {
         let mut halves = self.halves.lock();
-        if let Some(row) = halves.recent.get(&key) {
+        if let Some(row) = halves.recent.get(&at) {
             return Some(row.clone());
         }
-        let row = halves.older.remove(&key)?;
-        halves.add(key, row.clone(), self.half_max);
+        let row = halves.older.remove(&at)?;
+        drop(halves);
+        self.add(at, &row);
         Some(row)
     }
 
-    pub(crate) fn add(&self, key: RevisionKey, row: Bytes) {
-        self.halves.lock().add(key, row, self.half_max);
+    pub(crate) fn add(&self, at: RevisionKey, row: &KeyValue) {
+        let cost = row.key.len() + row.value.len() + ROW_COST;
+        if cost > self.half_max {
+            return;
+        }
+        let mut halves = self.halves.lock();
+        let forgotten = (halves.recent_bytes + cost > self.half_max).then(|| halves.shift());
+        if halves.recent.insert(at, row.clone()).is_none() {
+            halves.recent_bytes += cost;
+        }
+        // Freeing a half takes milliseconds, for which no other reader should wait.
+        drop(halves);
+        drop(forgotten);
+    }
+
+    /// Adds a row that was offered before. So one list of all keys takes no memory, and evicts nothing.
+    pub(crate) fn offer(&self, at: RevisionKey, row: &KeyValue) {
+        let hash = FixedState::default().hash_one(at);
+        let fingerprint = (hash >> 48) as u16 | 1;
+        let mut halves = self.halves.lock();
+        halves.offered.resize(FIRST_READS, 0);
+        let slot = &mut halves.offered[hash as usize % FIRST_READS];
+        let is_repeated = std::mem::replace(slot, fingerprint) == fingerprint;
+        drop(halves);
+        if is_repeated {
+            self.add(at, row);
+        }
+    }
+
+    /// Forgets the offers, and the rows that nobody has used since the call before.
+    pub(crate) fn age(&self) {
+        let mut halves = self.halves.lock();
+        halves.offered = Vec::new();
+        let forgotten = halves.shift();
+        drop(halves);
+        drop(forgotten);
     }
 }
 
 impl Halves {
-    fn add(&mut self, key: RevisionKey, row: Bytes, half_max: usize) {
-        let cost = row.len() + ROW_COST;
-        if cost > half_max {
-            return;
-        }
-        if self.recent_bytes + cost > half_max {
-            self.older = std::mem::take(&mut self.recent);
-            self.recent_bytes = 0;
-        }
-        if self.recent.insert(key, row).is_none() {
-            self.recent_bytes += cost;
-        }
+    /// Makes the recent half the older one, and returns the half that leaves.
+    fn shift(&mut self) -> Half {
+        self.recent_bytes = 0;
+        std::mem::replace(&mut self.older, std::mem::take(&mut self.recent))
     }
 }
 
@@ -64,18 +104,42 @@ impl Halves {
 mod tests {
     use super::*;
 
+    fn key(main: i64) -> RevisionKey {
+        RevisionKey { main, sub: 0 }
+    }
+
+    fn row(len: usize) -> KeyValue {
+        KeyValue { value: vec![1; len].into(), ..KeyValue::default() }
+    }
+
     #[test]
     fn rows_in_use_stay_and_others_go() {
-        let key = |main| RevisionKey { main, sub: 0 };
-        let row = Bytes::from(vec![1; 100]);
         let cache = RowCache::new(10 * (100 + ROW_COST));
         for main in 0..100 {
-            cache.add(key(main), row.clone());
-            assert_eq!(cache.get(key(0)), Some(row.clone()), "{main}");
+            cache.add(key(main), &row(100));
+            assert_eq!(cache.get(key(0)), Some(row(100)), "{main}");
         }
-        let kept = (0..100).filter(|main| cache.get(key(*main)).is_some()).count();
+        let kept = (0..100).filter(|main| cache.has(key(*main))).count();
         assert!((5..=10).contains(&kept), "{kept}");
-        cache.add(key(200), Bytes::from(vec![1; 2000]));
+        cache.add(key(200), &row(2000));
         assert_eq!(cache.get(key(200)), None, "too large");
+    }
+
+    #[test]
+    fn an_offered_row_comes_with_its_second_read_and_goes_when_nobody_reads_it() {
+        let cache = RowCache::new(1 << 20);
+        let kept = || (0..100).filter(|main| cache.has(key(*main))).count();
+        let read_all = || (0..100).for_each(|main| cache.offer(key(main), &row(100)));
+        read_all();
+        assert_eq!(kept(), 0);
+        cache.age();
+        read_all();
+        assert_eq!(kept(), 0, "the first read was long ago");
+        read_all();
+        assert!(kept() > 95, "few rows share a slot");
+        cache.age();
+        let read = cache.get(key(7));
+        cache.age();
+        assert_eq!((kept(), read), (1, Some(row(100))));
     }
 }

@@ -20,8 +20,8 @@ pub(crate) struct MemoryLimit {
     max: i64,
     /// Memory for keys, revisions and leases; at least `max`. Unit: bytes.
     pub(super) keys_max: i64,
-    /// Values beyond the limit that were needed lately.
-    cache: RowCache,
+    /// Values that are not loaded, and were needed lately.
+    pub(super) cache: RowCache,
     /// Some value may not be loaded.
     is_partial: AtomicBool,
     /// Some value has had no room.
@@ -128,8 +128,8 @@ impl MemoryLimit {
         self.max
     }
 
-    /// The cache for values beyond the limit; `None` as long as all data fits.
-    pub(crate) fn cache(&self) -> Option<&RowCache> {
+    /// The cache for rows from the persister. `None` as long as all data fits: only old revisions come from there.
+    pub(crate) fn disk_cache(&self) -> Option<&RowCache> {
         self.is_exceeded.load(Ordering::Relaxed).then_some(&self.cache)
     }
 

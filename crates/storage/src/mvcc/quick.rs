@@ -102,12 +102,13 @@ impl Reader {
         let index = self.state.index.read();
         let mut uncompressed = 0_u32;
         let mut is_slow = |entry: &IndexEntry| {
-            uncompressed = uncompressed.saturating_add(if entry.is_loaded() || !entry.is_live() {
-                0
-            } else {
-                entry.size()
-            });
-            uncompressed > QUICK_UNCOMPRESSED || entry.is_live() && !entry.is_in_memory()
+            if entry.is_loaded() || !entry.is_live() {
+                return false;
+            }
+            uncompressed = uncompressed.saturating_add(entry.size());
+            // The cache may drop a row before the read, which must then have its address.
+            let is_cached = !entry.is_only_on_disk() && self.state.memory.cache.has(entry.at());
+            uncompressed > QUICK_UNCOMPRESSED || !is_cached && !entry.is_in_memory()
         };
         if let Some(key) = span.single() {
             return index.get(key).is_some_and(is_slow);

@@ -11,6 +11,8 @@ use super::state::State;
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// The same while no entry is applied.
 const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// A row leaves the cache after one to two such times without a read.
+const CACHE_AGE: Duration = Duration::from_secs(10);
 /// Each time, this part of the limit becomes free, so that not every write costs a walk over all
 /// keys.
 const FREED_PART: i64 = 16;
@@ -41,6 +43,7 @@ impl Unloader {
     /// Runs until told to stop.
     pub(crate) fn run(mut self, state: &State) {
         let mut looked = Instant::now();
+        let mut aged = Instant::now();
         let mut applied = None;
         loop {
             let start = Instant::now();
@@ -58,6 +61,10 @@ impl Unloader {
             if looked.elapsed() >= CHECK_EVERY {
                 self.unload(state);
                 looked = Instant::now();
+            }
+            if aged.elapsed() >= CACHE_AGE {
+                state.memory.cache.age();
+                aged = Instant::now();
             }
         }
     }

@@ -87,7 +87,12 @@ impl FoundRow {
             Self::Newest(entry) if !needs_value => {
                 Ok(KeyValue { value: Bytes::new(), ..entry.key_value() })
             }
-            Self::Newest(entry) => entry.in_memory(wait).ok_or_else(|| entry.at()),
+            Self::Newest(entry) if entry.is_loaded() => Ok(entry.key_value()),
+            Self::Newest(entry) => {
+                let cache = &state.memory.cache;
+                let read = || entry.in_memory(wait).inspect(|kv| cache.offer(entry.at(), kv));
+                cache.get(entry.at()).or_else(read).ok_or_else(|| entry.at())
+            }
             // The index does not know the lease of such a row.
             Self::Older { at, successor, .. } => state.feed.replaced_by(*successor).ok_or(*at),
         }
@@ -146,8 +151,7 @@ pub(super) fn resolve_all(
     let rows = if needs_values {
         read_rows(state, wanted, revision)?
     } else {
-        count(&state.counters.disk_reads, wanted.len() as u64);
-        decoded(state, state.persister().get_with(&wanted, Values::Skip)?, wanted, revision)?
+        from_disk(state, &wanted, Values::Skip, revision)?
     };
     for (number, mut kv) in missing.into_iter().zip(rows) {
         if !needs_values {
@@ -177,31 +181,28 @@ pub(crate) fn read_rows(
     wanted: Vec<RevisionKey>,
     revision: i64,
 ) -> Result<Vec<KeyValue>, RequestError> {
-    let cache = state.memory.cache();
-    let mut rows: Vec<_> = wanted.iter().map(|at| cache?.get(*at)).collect();
-    let missing = wanted.iter().zip(&rows).filter(|(_, row)| row.is_none());
-    let missing: Vec<_> = missing.map(|(at, _)| *at).collect();
-    if !missing.is_empty() {
-        count(&state.counters.disk_reads, missing.len() as u64);
-        let read = state.persister().get(&missing)?;
-        for (at, row) in missing.into_iter().zip(&read) {
-            if let (Some(cache), Some(row)) = (cache, row) {
-                cache.add(at, row.clone());
-            }
-        }
-        rows.iter_mut().filter(|row| row.is_none()).zip(read).for_each(|(to, row)| *to = row);
+    let cache = state.memory.disk_cache();
+    let cached: Vec<_> = wanted.iter().map(|at| cache?.get(*at)).collect();
+    let missing = wanted.into_iter().zip(&cached).filter(|(_, kv)| kv.is_none());
+    let missing: Vec<_> = missing.map(|(at, _)| at).collect();
+    let read = from_disk(state, &missing, Values::Read, revision)?;
+    if let Some(cache) = cache {
+        missing.into_iter().zip(&read).for_each(|(at, kv)| cache.add(at, kv));
     }
-    decoded(state, rows, wanted, revision)
+    let mut read = read.into_iter();
+    Ok(cached.into_iter().filter_map(|kv| kv.or_else(|| read.next())).collect())
 }
 
-fn decoded(
+fn from_disk(
     state: &State,
-    rows: Vec<Option<Bytes>>,
-    wanted: Vec<RevisionKey>,
+    wanted: &[RevisionKey],
+    values: Values,
     revision: i64,
 ) -> Result<Vec<KeyValue>, RequestError> {
+    count(&state.counters.disk_reads, wanted.len() as u64);
+    let rows = state.persister().get(wanted, values)?;
     state.compaction.check_present(revision)?;
-    let decoded = wanted.into_iter().zip(rows).map(|(at, row)| {
+    let decoded = wanted.iter().zip(rows).map(|(at, row)| {
         row.as_ref().and_then(row::key_value_of).ok_or_else(|| {
             let text = format!("revision {}.{} is missing or damaged on disk", at.main, at.sub);
             Fatal(text).into()

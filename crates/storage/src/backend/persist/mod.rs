@@ -298,16 +298,12 @@ impl Persister {
         self.shared.work.notify_one();
     }
 
-    /// Reads rows from the queue or from disk; `None` stands for a row that does not exist. Blocks.
+    /// Reads rows from the queue or from disk; `None` stands for a row that does not exist. With `Skip`, any row
+    /// may lack its value. Blocks.
     ///
     /// # Errors
     /// The persister was shut down.
-    pub(crate) fn get(&self, keys: &[RevisionKey]) -> Result<Vec<Option<Bytes>>, Fatal> {
-        self.get_with(keys, Values::Read)
-    }
-
-    /// As [`Self::get`]. With `Skip`, any row may lack its value.
-    pub(crate) fn get_with(
+    pub(crate) fn get(
         &self,
         keys: &[RevisionKey],
         values: Values,

@@ -52,7 +52,7 @@ fn a_damaged_row_ends_the_process_when_it_is_read() {
         backend.write(vec![(key, b"not sealed".to_vec())]).expect("writes");
         let (log, _publisher) = durable(u64::MAX);
         let persister = start(&backend, config(1), log);
-        let found = persister.get(&[RevisionKey { main: 2, sub: 0 }]);
+        let found = persister.get(&[RevisionKey { main: 2, sub: 0 }], Values::Read);
         panic!("it must not answer: {found:?}");
     });
 }

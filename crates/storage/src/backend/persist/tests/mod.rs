@@ -230,9 +230,12 @@ fn queued_rows_can_be_read_in_order() {
     assert_eq!(read(9, 1 << 20), all);
     assert!(persister.shared.queued_rows.read().is_empty(), "nothing is held twice");
     for row in &all {
-        assert_eq!(persister.get(&[row.key]).expect("open"), [Some(row.kv.clone())]);
+        assert_eq!(persister.get(&[row.key], Values::Read).expect("open"), [Some(row.kv.clone())]);
     }
-    assert_eq!(persister.get(&[RevisionKey { main: 99, sub: 0 }]).expect("open"), [None]);
+    assert_eq!(
+        persister.get(&[RevisionKey { main: 99, sub: 0 }], Values::Read).expect("open"),
+        [None]
+    );
 }
 
 /// An entry that schedules a compaction.
