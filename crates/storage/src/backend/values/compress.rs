@@ -4,14 +4,17 @@
 use std::borrow::Cow;
 use std::io;
 
-use zstd::zstd_safe::{self, CCtx, CDict, CParameter, DictAttachPref};
+use zstd::zstd_safe::{self, CCtx, CParameter, DictAttachPref};
 
 use super::file::{ValueFile, damaged};
 use crate::base::compressed::{CHECKSUM_FRAME_LEN, DICTIONARY_MAX, Dictionary, append_checksum};
 
 /// zstd level. Each member compresses each value, and each read decompresses it. This level leaves literals as
-/// they are, which halves the time of a read for a tenth more bytes.
+/// they are, which halves the time of a read. A pod then takes a quarter more bytes.
 const LEVEL: i32 = -1;
+/// Shortest repetition that zstd looks for, and the longest that it allows. Both directions take time for each
+/// match, and shorter ones save a pod only 2 %. Unit: bytes.
+const MATCH_MIN: u32 = 7;
 /// A value stays as it is unless compression saves this part of it.
 const GAIN_PART: usize = 16;
 /// About so many bytes of values make a dictionary. Learning takes time in proportion to them.
@@ -33,13 +36,12 @@ impl Compressor {
         let mut context = CCtx::create();
         // By default, zstd copies the tables of the dictionary for each value above 8 KiB.
         let attach = CParameter::ForceAttachDict(DictAttachPref::ForceAttach);
-        for parameter in [CParameter::CompressionLevel(LEVEL), attach] {
+        for parameter in
+            [CParameter::CompressionLevel(LEVEL), CParameter::MinMatch(MATCH_MIN), attach]
+        {
             context.set_parameter(parameter).map_err(|_| unusable())?;
         }
-        if !dictionary.is_empty() {
-            let prepared = CDict::try_create(dictionary, LEVEL).ok_or_else(unusable)?;
-            context.set_cdict(prepared).map_err(|_| unusable())?;
-        }
+        context.load_dictionary(dictionary).map_err(|_| unusable())?;
         Ok(Self { context, compressed: Vec::new() })
     }
 
