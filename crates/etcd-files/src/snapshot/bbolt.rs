@@ -163,7 +163,8 @@ impl RowPages {
 
     fn close(&mut self) -> Vec<u8> {
         let Some(leaf) = self.open.close() else { return Vec::new() };
-        let page = rows_page(FIRST_PAGE + self.pages, &std::mem::take(&mut self.rows));
+        let mut page = Vec::new();
+        push_rows(&mut page, FIRST_PAGE + self.pages, &std::mem::take(&mut self.rows));
         self.pages += u64::from(leaf.pages);
         self.leaves.push(leaf);
         page
@@ -178,10 +179,10 @@ impl RowPages {
     }
 }
 
-fn rows_page(number: u64, rows: &[Row]) -> Vec<u8> {
+fn push_rows(out: &mut Vec<u8>, number: u64, rows: &[Row]) {
     let keys: Vec<_> = rows.iter().map(|row| revision_bytes(row.key, row.tombstone)).collect();
     let pairs = keys.iter().zip(rows).map(|(key, row)| (key.as_slice(), row.kv.as_ref()));
-    leaf_page(number, &pairs.collect::<Vec<_>>(), 0)
+    push_leaf(out, number, &pairs.collect::<Vec<_>>(), 0);
 }
 
 /// Pages built in memory.
@@ -206,7 +207,8 @@ impl PageBuffer {
 
     fn leaf(&mut self, pairs: &[(&Vec<u8>, &Vec<u8>)], flags: u32) -> u64 {
         let pairs = pairs.iter().map(|(key, value)| (key.as_slice(), value.as_slice()));
-        let page = leaf_page(self.next, &pairs.collect::<Vec<_>>(), flags);
+        let mut page = Vec::new();
+        push_leaf(&mut page, self.next, &pairs.collect::<Vec<_>>(), flags);
         self.put(&page)
     }
 
@@ -281,11 +283,12 @@ fn number(value: usize) -> u32 {
     u32::try_from(value).expect("a page is below 4 GiB")
 }
 
-fn leaf_page(number_of_page: u64, pairs: &[(&[u8], &[u8])], flags: u32) -> Vec<u8> {
+fn push_leaf(page: &mut Vec<u8>, number_of_page: u64, pairs: &[(&[u8], &[u8])], flags: u32) {
     let data: usize = pairs.iter().map(|(key, value)| ELEMENT + key.len() + value.len()).sum();
     let pages = (PAGE_HEADER + data).div_ceil(PAGE);
-    let mut page = Vec::with_capacity(pages * PAGE);
-    push_header(&mut page, number_of_page, FLAG_LEAF, pairs.len(), pages);
+    let end = page.len() + pages * PAGE;
+    page.reserve(pages * PAGE);
+    push_header(page, number_of_page, FLAG_LEAF, pairs.len(), pages);
     let mut position = pairs.len() * ELEMENT;
     for (key, value) in pairs {
         // Positions are relative to the element.
@@ -298,8 +301,7 @@ fn leaf_page(number_of_page: u64, pairs: &[(&[u8], &[u8])], flags: u32) -> Vec<u
         page.extend_from_slice(key);
         page.extend_from_slice(value);
     }
-    page.resize(pages * PAGE, 0);
-    page
+    page.resize(end, 0);
 }
 
 fn branch_page(number_of_page: u64, children: &[(Vec<u8>, u64)]) -> Vec<u8> {
@@ -362,23 +364,24 @@ impl SnapshotChunks {
         Ok(self.read.next())
     }
 
-    fn build_leaf(&mut self, leaf: &PlannedLeaf) -> io::Result<Vec<u8>> {
+    fn build_leaf(&mut self, leaf: &PlannedLeaf, chunk: &mut Vec<u8>) -> io::Result<()> {
         let mut rows = Vec::with_capacity(leaf.rows as usize);
         for _ in 0..leaf.rows {
             rows.push(self.next_row()?.ok_or_else(rows_changed)?);
         }
-        let page = rows_page(self.next_page, &rows);
+        let start = chunk.len();
+        push_rows(chunk, self.next_page, &rows);
         let is_as_planned = (rows[0].key, rows[0].tombstone) == (leaf.first, leaf.is_tombstone)
-            && page.len() == leaf.pages as usize * PAGE;
+            && chunk.len() - start == leaf.pages as usize * PAGE;
         self.next_page += u64::from(leaf.pages);
-        is_as_planned.then_some(page).ok_or_else(rows_changed)
+        is_as_planned.then_some(()).ok_or_else(rows_changed)
     }
 
     fn next_leaves(&mut self) -> io::Result<Vec<u8>> {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
         while chunk.len() < CHUNK_BYTES {
             let Some(leaf) = self.leaves.next() else { break };
-            chunk.append(&mut self.build_leaf(&leaf)?);
+            self.build_leaf(&leaf, &mut chunk)?;
         }
         Ok(chunk)
     }

@@ -21,9 +21,9 @@ use crate::activity::job::Job;
 /// Bytes in every chunk but the last. The size is etcd's; tools depend only on the whole file.
 const CHUNK_BYTES: usize = 32 * 1024;
 /// Chunks of one step. The next step is read while they are sent.
-const STEP_CHUNKS: usize = 16;
+const STEP_CHUNKS: usize = 32;
 /// About the memory of a snapshot that is being sent.
-const MEMORY_BYTES: usize = 4 << 20;
+const MEMORY_BYTES: usize = 5 << 20;
 
 /// The messages of one snapshot.
 pub(super) type SnapshotMessages = BoxStream<'static, Result<SnapshotResponse, Status>>;
@@ -72,7 +72,8 @@ fn failure(error: impl ToString) -> Status {
 
 struct SnapshotChunks {
     parts: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>,
-    pending: BytesMut,
+    /// What is left of the last part.
+    pending: Bytes,
     /// `None` after the last message.
     digest: Option<Sha256>,
     left: u64,
@@ -87,7 +88,7 @@ impl SnapshotChunks {
     ) -> Self {
         Self {
             parts: Box::new(parts.fuse()),
-            pending: BytesMut::new(),
+            pending: Bytes::new(),
             digest: Some(Sha256::new()),
             left,
             version,
@@ -112,14 +113,25 @@ impl SnapshotChunks {
         steps.try_flatten().boxed()
     }
 
-    fn next(&mut self) -> Result<Option<SnapshotResponse>, Status> {
-        let Some(mut digest) = self.digest.take() else { return Ok(None) };
-        while self.pending.len() < CHUNK_BYTES
+    /// The bytes of the next chunk. Only a chunk that spans parts is copied.
+    fn next_blob(&mut self) -> io::Result<Bytes> {
+        if self.pending.len() >= CHUNK_BYTES {
+            return Ok(self.pending.split_to(CHUNK_BYTES));
+        }
+        let mut blob = BytesMut::from(&std::mem::take(&mut self.pending)[..]);
+        while blob.len() < CHUNK_BYTES
             && let Some(part) = self.parts.next()
         {
-            self.pending.extend_from_slice(&part.map_err(failure)?);
+            self.pending = part?;
+            let len = self.pending.len().min(CHUNK_BYTES - blob.len());
+            blob.extend_from_slice(&self.pending.split_to(len));
         }
-        let mut blob = self.pending.split_to(self.pending.len().min(CHUNK_BYTES)).freeze();
+        Ok(blob.freeze())
+    }
+
+    fn next(&mut self) -> Result<Option<SnapshotResponse>, Status> {
+        let Some(mut digest) = self.digest.take() else { return Ok(None) };
+        let mut blob = self.next_blob().map_err(failure)?;
         let left = self.left.checked_sub(blob.len() as u64);
         self.left = left.ok_or_else(|| failure("snapshot is longer than announced"))?;
         if !blob.is_empty() {
