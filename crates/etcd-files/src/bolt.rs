@@ -238,13 +238,13 @@ impl Bolt {
             return Err(self.damaged(number, "there is no such page"));
         }
         let offset = number * self.page_bytes;
-        let mut header = [0; PAGE_HEADER];
-        self.read(&mut header, offset)?;
-        if le64(&header, 0) != number {
-            let found = le64(&header, 0);
+        let mut page = vec![0; self.page_bytes as usize];
+        self.read(&mut page, offset)?;
+        if le64(&page, 0) != number {
+            let found = le64(&page, 0);
             return Err(self.damaged(number, format!("its header has the number {found}")));
         }
-        let page_count = u64::from(le32(&header, 12)) + 1;
+        let page_count = u64::from(le32(&page, 12)) + 1;
         if number + page_count > self.pages || page_count * self.page_bytes > RUN_BYTES_MAX {
             return Err(self.damaged(number, "its overflow pages reach beyond the end of the file"));
         }
@@ -252,8 +252,8 @@ impl Bolt {
         if let Some(repeated) = (number..number + page_count).find(|page| !walk.visit(*page)) {
             return Err(self.damaged(repeated, "it is used twice"));
         }
-        let mut page = vec![0; (page_count * self.page_bytes) as usize];
-        self.read(&mut page, offset)?;
+        page.resize((page_count * self.page_bytes) as usize, 0);
+        self.read(&mut page[self.page_bytes as usize..], offset + self.page_bytes)?;
         Ok(page)
     }
 

@@ -233,6 +233,19 @@ impl Database {
         })
     }
 
+    /// Whether a row has a key and a value that pass the test. Reads no further than that row.
+    ///
+    /// # Errors
+    /// The file is damaged.
+    pub fn has_row(&self, test: impl Fn(&[u8], &[u8]) -> bool) -> Result<bool, EtcdFileError> {
+        let mut is_found = false;
+        let read = self.rows(|FileRow { kv, .. }| {
+            is_found = parse_row(kv).is_some_and(|row| test(&kv[row.key], &kv[row.value]));
+            if is_found { Err(EtcdFileError::Unanswerable("a row has passed")) } else { Ok(()) }
+        });
+        if is_found { Ok(true) } else { read.map(|()| false) }
+    }
+
     /// Calls `each` for all rows in revision order.
     ///
     /// # Errors

@@ -4,6 +4,7 @@
 //! name.
 
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{SyncSender, sync_channel};
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::Member;
@@ -19,6 +20,10 @@ use kelson_storage::{
 use super::EtcdFileError;
 use super::database::Database;
 use super::metadata::DatabaseMetadata;
+
+/// The rows that are read ahead: so many batches, each of about so many bytes.
+const BATCHES_AHEAD: usize = 8;
+const BATCH_BYTES: usize = 1 << 20;
 
 /// Why a state could not be filled. The source is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -146,15 +151,33 @@ impl From<EtcdFileError> for TransferError {
     }
 }
 
-/// Checks each row, and gives it to `take` with the share of the file that has been read. Returns the revision of
-/// the marker of `--bump-revision`, which is no row; 0 = there is none.
+/// Checks each row, and gives it to `take` with the share of the file that has been read. Another thread reads
+/// ahead while `take` waits for the disk. Returns the revision of the marker of `--bump-revision`, which is no
+/// row; 0 = there is none.
 fn each_row<E: From<EtcdFileError>>(
     database: &Database,
     mut take: impl FnMut(&Row, f64) -> Result<(), E>,
 ) -> Result<i64, E> {
+    std::thread::scope(|threads| {
+        let (sender, batches) = sync_channel(BATCHES_AHEAD);
+        let reader = std::thread::Builder::new().name("import-reader".into());
+        let reader = reader.spawn_scoped(threads, move || read_rows(database, &sender));
+        let reader = reader.map_err(|error| EtcdFileError::io("read", database.path(), error))?;
+        batches.into_iter().flatten().try_for_each(|(row, passed)| take(&row, passed))?;
+        Ok(reader.join().expect("reading does not panic")?)
+    })
+}
+
+/// The thread of [`each_row`] that reads. It ends early if nobody receives the batches.
+fn read_rows(
+    database: &Database,
+    batches: &SyncSender<Vec<(Row, f64)>>,
+) -> Result<i64, EtcdFileError> {
+    let unwanted = |_| EtcdFileError::Unanswerable("the state cannot be written");
     let mut marker = 0;
-    let mut refusal = None;
-    let read = database.rows(|found| {
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    database.rows(|found| {
         if found.kv.is_empty() && !found.tombstone {
             marker = found.key.main;
             return Ok(());
@@ -164,15 +187,16 @@ fn each_row<E: From<EtcdFileError>>(
         if !is_possible(&row) {
             return Err(database.bad_row(row.key));
         }
-        take(&row, found.passed).map_err(|error| {
-            refusal = Some(error);
-            EtcdFileError::Unanswerable("the state cannot be written")
-        })
-    });
-    match refusal {
-        Some(error) => Err(error),
-        None => Ok(read.map(|()| marker)?),
-    }
+        bytes += size_of::<Row>() + row.kv.len();
+        batch.push((row, found.passed));
+        if bytes >= BATCH_BYTES {
+            bytes = 0;
+            batches.send(std::mem::take(&mut batch)).map_err(unwanted)?;
+        }
+        Ok(())
+    })?;
+    batches.send(batch).map_err(unwanted)?;
+    Ok(marker)
 }
 
 /// Builds all tables. Adds the revision, the compaction and the counts of leases and users to

@@ -23,8 +23,11 @@ use crate::mvcc::maintenance::StoreMaintenance;
 use crate::mvcc::marker;
 use crate::transfer::{ReceivedState, StateReceiver, TransferError};
 
-/// Limits, in pairs and bytes, of what is written and flushed together.
-const STEP_PAIRS: usize = 4096;
+/// Limits, in pairs and bytes, of what is written and flushed together. Each flush takes several syncs, so
+/// between the limits a step has this part of the rows so far.
+const STEP_PAIRS: u64 = 4096;
+const STEP_PAIRS_MAX: u64 = 65_536;
+const STEP_PART: u64 = 4;
 const STEP_BYTES: usize = 16 << 20;
 
 /// Largest revision that is accepted. No store reaches it, and later increments cannot overflow.
@@ -203,7 +206,7 @@ impl<'a> StateBuilder<'a> {
             if self.tally.rows == self.kept.tally.rows && self.tally != self.kept.tally {
                 return Err(self.kept.misfit(&self.dir));
             }
-            if self.tally.rows.is_multiple_of(STEP_PAIRS as u64) {
+            if self.tally.rows.is_multiple_of(STEP_PAIRS) {
                 (self.progress)(self.kept.done);
             }
         } else if self.put((key, value))? {
@@ -237,7 +240,8 @@ impl<'a> StateBuilder<'a> {
     fn put(&mut self, pair: Pair) -> Result<bool, BuildError> {
         self.waiting_bytes += pair.0.len() + pair.1.len();
         self.waiting.push(pair);
-        let is_full = self.waiting.len() >= STEP_PAIRS || self.waiting_bytes >= STEP_BYTES;
+        let pairs_max = (self.done.rows / STEP_PART).clamp(STEP_PAIRS, STEP_PAIRS_MAX);
+        let is_full = self.waiting.len() as u64 >= pairs_max || self.waiting_bytes >= STEP_BYTES;
         if is_full {
             self.flush()?;
         }

@@ -8,14 +8,11 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use kelson_api::Message;
 use kelson_api::etcdserverpb::Member;
-use kelson_api::mvccpb::KeyValue;
 use kelson_backup::REVISION_BUMP;
 use kelson_config::{Config, FlagValue as _, Url, parse_members};
 use kelson_etcd_files::{
-    Database, DigestCheck, EXPORT_PART_DIR, EtcdFileError, EtcdVersion, OutsideLog, QuotaRule,
-    check_digest,
+    Database, DigestCheck, EXPORT_PART_DIR, EtcdVersion, OutsideLog, QuotaRule, check_digest,
 };
 use kelson_member::{Restore, RestoreError};
 use kelson_migration::{Export, HandBack};
@@ -87,7 +84,7 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
     let is_chosen = flag("keep-revisions")
         || matches.value_source("bump-revision") == Some(ValueSource::CommandLine);
     let raise = |_: &Path, database: &Database| {
-        if is_chosen || !is_of_kubernetes(database)? {
+        if is_chosen || !database.has_row(is_of_apiserver)? {
             return Ok(bump);
         }
         say(&format!(
@@ -97,16 +94,6 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
         Ok(Some(REVISION_BUMP))
     };
     carry_out(&request, |_| Ok(snapshot), raise)
-}
-
-fn is_of_kubernetes(database: &Database) -> Result<bool, EtcdFileError> {
-    let mut is_found = false;
-    database.for_each_row::<EtcdFileError>(|row| {
-        is_found = is_found
-            || KeyValue::decode(row.kv).is_ok_and(|kv| is_of_apiserver(&kv.key, &kv.value));
-        Ok(())
-    })?;
-    Ok(is_found)
 }
 
 /// Whether only kube-apiserver writes such a row. Other programs also have keys below `/registry/`.

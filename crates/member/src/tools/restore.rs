@@ -83,8 +83,8 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Restores one member. `decompress` gets a directory for its file, which is removed in the end, and returns the
-/// path of the snapshot. `raise` gets that directory and the checked snapshot, and returns by how much the revision
-/// rises. `progress` is called at intervals with what is done so far. Blocks.
+/// path of the snapshot. `raise` gets that directory and the snapshot, beside the check of its digest, and returns by
+/// how much the revision rises. `progress` is called at intervals with what is done so far. Blocks.
 ///
 /// # Errors
 /// See [`RestoreError`].
@@ -110,20 +110,23 @@ pub fn restore(
     let members: BTreeMap<_, _> = members.collect();
     let target = ImportTarget::empty(&request.data_dir)?;
     let snapshot = decompress(target.part_dir())?;
-    if !request.skip_hash_check {
-        match check_digest(&snapshot)? {
-            DigestCheck::Fits => {}
-            DigestCheck::Missing => return Err(RestoreError::NoDigest),
-            DigestCheck::Differs { expected, found } => {
-                return Err(RestoreError::WrongDigest { expected, found });
-            }
+    let open = || -> Result<_, RestoreError> {
+        let database = Database::open(&snapshot)?;
+        // A restore takes neither the log nor the members, in which older releases differ.
+        if database.release()? > Some(Release::NEWEST) {
+            database.check_release()?;
         }
-    }
-    let database = Database::open(&snapshot)?;
-    // A restore takes neither the log nor the members, in which older releases differ.
-    if database.release()? > Some(Release::NEWEST) {
-        database.check_release()?;
-    }
+        let raise = raise(target.part_dir(), &database)?;
+        Ok((database, raise))
+    };
+    let (checked, opened) = std::thread::scope(|threads| {
+        let hashing = (!request.skip_hash_check).then(|| threads.spawn(|| check(&snapshot)));
+        let opened = open();
+        (hashing.map(|thread| thread.join().expect("hashing does not panic")), opened)
+    });
+    // A wrong digest explains any other error.
+    checked.transpose()?;
+    let (database, raise) = opened?;
     let membership = seed::membership(&members)?;
     // One entry per member, as if each had been added by a log entry.
     let applied = LogId { term: FIRST_TERM, index: members.len() as u64 };
@@ -131,7 +134,7 @@ pub fn restore(
         applied,
         membership: codec::encode_membership(&membership),
         members: members.into_values().collect(),
-        raise: raise(target.part_dir(), &database)?,
+        raise,
         ..ImportPlan::default()
     };
     let imported = import_restored(&database, target.dir()?, &plan, progress)?;
@@ -140,4 +143,14 @@ pub fn restore(
     target.dir()?.write_placeholder()?;
     target.finish()?;
     Ok((identity, imported))
+}
+
+fn check(snapshot: &Path) -> Result<(), RestoreError> {
+    match check_digest(snapshot)? {
+        DigestCheck::Fits => Ok(()),
+        DigestCheck::Missing => Err(RestoreError::NoDigest),
+        DigestCheck::Differs { expected, found } => {
+            Err(RestoreError::WrongDigest { expected, found })
+        }
+    }
 }

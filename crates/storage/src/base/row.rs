@@ -60,7 +60,7 @@ pub(crate) fn size(row: &[u8]) -> u32 {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ParsedRow {
     pub key: Range<usize>,
-    pub(crate) value: Range<usize>,
+    pub value: Range<usize>,
     pub(crate) create_revision: i64,
     pub(crate) mod_revision: i64,
     pub(crate) version: i64,
