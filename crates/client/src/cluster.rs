@@ -187,13 +187,20 @@ impl Client {
         // The server, which knows the time limit, may give up a little earlier.
         let is_late = || deadline.saturating_duration_since(Instant::now()) < RETRY_PAUSE;
         match done {
-            Ok(Err(CallError::Status(_))) if is_late() => Err(CallError::DeadlineExceeded),
-            Ok(done) => done,
-            Err(_) => {
-                self.warn_about_refusals();
-                Err(CallError::DeadlineExceeded)
-            }
+            Ok(Err(CallError::Status(_))) if is_late() => {}
+            Ok(done) => return done,
+            Err(_) => self.warn_about_refusals(),
         }
+        let endpoints = &self.shared.options.endpoints;
+        if let Some((index, _)) = &self.shared.connection.lock().current
+            && endpoints.len() > 1
+        {
+            let endpoint = &endpoints[*index];
+            eprintln!(
+                "warning: {endpoint} has not answered in time; if it has no leader, leave it out"
+            );
+        }
+        Err(CallError::DeadlineExceeded)
     }
 
     async fn attempts(

@@ -222,3 +222,14 @@ fn a_member_that_avoids_leadership_leads_only_while_no_other_can() {
         assert_eq!(changes(&cluster), before + 1, "it got leadership back while it stopped");
     }
 }
+
+/// Otherwise one isolated member looks like a cluster that is down.
+#[test]
+fn a_command_names_the_one_of_its_endpoints_that_has_not_answered() {
+    let mut cluster = start::cluster(3, &[]);
+    cluster.kill(0);
+    cluster.kill(2);
+    let endpoints = format!("--endpoints={},{}", cluster.endpoint(0), cluster.endpoint(1));
+    let said = kelson(["put", "a", "b", "--command-timeout=2s", &endpoints]).failure(1);
+    assert!(said.contains(&format!("{} has not answered in time", cluster.endpoint(1))), "{said}");
+}
