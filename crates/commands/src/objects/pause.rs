@@ -153,7 +153,7 @@ impl Pause {
         if self.held.is_some() {
             self.write(live, false)?;
             self.held = None;
-            eprintln!("kube-controller-manager may lead again");
+            eprintln!("kube-controller-manager may lead again: start it if nothing restarts it");
         }
         Ok(())
     }

@@ -54,6 +54,9 @@ pub(super) fn print_counts(plan: &Plan<'_>, request: &Request<'_>) {
             {
                 "exist and stay as they are; --overwrite replaces them"
             }
+            Fate::Exists if !request.reverts && snapshot.roots.contains(&id) => {
+                "exist and stay as they are; to undo a change, add a --to-revision from `kelson history`"
+            }
             Fate::Exists => "exist and stay as they are",
             Fate::Obsolete => {
                 "stay deleted, because they were terminating, or their owners have deleted them"

@@ -32,7 +32,7 @@ certificates that they name, and needs no password. The exit code is 0 only if t
 
 const EXAMPLES: &str = "\
 Examples:
-  $ kelson preflight --pid $(pidof etcd)
+  $ kelson preflight --pid $(pidof -s etcd)
   $ kelson preflight --config-file /etc/etcd/etcd.yml
   $ kelson preflight --name m1 --data-dir /var/lib/etcd --listen-peer-urls ...";
 

@@ -107,11 +107,11 @@ fn rollback(config: &Config, cluster: &Cluster, bytes: u64, has_window: bool, an
     }
     answers.yes(
         "rollback",
-        format!("kelson export --in-place --etcd-version {release} --data-dir {dir}"),
+        format!("if all members run Kelson, first `kelson hand-back NAME --etcd-version {release}`; then on each member:"),
     );
     answers.yes(
         "rollback",
-        format!("once all members run Kelson, a rollback begins with `kelson hand-back NAME --etcd-version {release}`"),
+        format!("kelson export --in-place --etcd-version {release} --data-dir {dir}"),
     );
     if let Ok(need) = QuotaRule::IGNORE.check(Some(config.quota_flag()), bytes) {
         answers.note(

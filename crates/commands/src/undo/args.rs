@@ -17,7 +17,7 @@ Examples:
   $ kelson undo
   $ kelson undo namespace/shop --dry-run
   $ kelson undo namespace/shop --from nightly.db
-  $ kelson undo -n shop deployment/web --to-time 10m";
+  $ kelson undo -n shop deployment/web --to-time 2m";
 
 pub(super) fn command() -> Command {
     let switch = |name: &'static str, help: &'static str| {

@@ -223,6 +223,9 @@ fn hints(chapter: &Chapter, key: &[u8], until: &Until, source: &Source, flags: &
         }
     }
     text + match source {
+        Source::Store(_) if index.first == 1 && *until != Until::Latest => {
+            "\nChoose a later point: `kelson history` shows the versions of an object"
+        }
         Source::Store(_) if index.first == 1 => "",
         Source::Store(_) => {
             "\nEarlier revisions are compacted: name a snapshot or a repository with --from"
