@@ -87,6 +87,7 @@ impl Run<'_> {
             return seconds(|| capture(&mut tool).and_then(|_| self.status(&target)));
         }
         member.stop();
+        std::fs::create_dir(&target).map_err(|error| format!("{}: {error}", target.display()))?;
         member.flags.push(format!("--backup-to={}", target.display()));
         member.try_spawn()?;
         tool.args(["backup", "now", &endpoint]);
