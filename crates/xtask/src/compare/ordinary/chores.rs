@@ -4,6 +4,7 @@
 use std::error::Error;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
 use kelson_testkit::member::{Member, command};
@@ -16,6 +17,7 @@ use crate::servers;
 /// A tenth of the values of 10 kB.
 const MIRRORED: &str = "/medium/0";
 const POLL: Duration = Duration::from_millis(20);
+const WRITE_EVERY: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(600);
 
 impl Run<'_> {
@@ -31,7 +33,9 @@ impl Run<'_> {
         let id = added["member"]["ID"].as_u64().ok_or("the new member has no id")?;
         let revision = self.revision_at(&self.cluster.running.endpoint(0))?;
         let endpoint = self.cluster.running.endpoint(new);
-        let wall = seconds(|| {
+        let mut put = self.ctl();
+        put.args(["put", "/beside/join", "v"]);
+        let wall = beside(put, || {
             self.cluster.running.join(new, &others);
             until("the new member", || self.revision_at(&endpoint).is_ok_and(|it| it >= revision))
         })?;
@@ -146,6 +150,23 @@ impl Run<'_> {
         let text = capture(get.args(["--write-out=json", "--endpoints", endpoint]))?;
         serde_json::from_str(&text).map_err(|error| format!("etcdctl get: {error}"))
     }
+}
+
+/// The seconds of `work`, beside which `write` runs again and again. After a snapshot, a new etcd 3.7.5 does
+/// not serve until it gets another entry.
+fn beside(mut write: Command, work: impl FnOnce() -> Result<(), String>) -> Result<f64, String> {
+    std::thread::scope(|threads| {
+        let (working, end) = std::sync::mpsc::channel::<()>();
+        let writes = threads.spawn(move || {
+            while end.recv_timeout(WRITE_EVERY) == Err(RecvTimeoutError::Timeout) {
+                capture(&mut write)?;
+            }
+            Ok(())
+        });
+        let wall = seconds(work);
+        drop(working);
+        writes.join().expect("a command does not panic").and(wall)
+    })
 }
 
 fn until(what: &str, mut has_caught_up: impl FnMut() -> bool) -> Result<(), String> {
