@@ -8,8 +8,7 @@ use std::fmt::Write;
 use crate::binaries::root;
 
 const CLAIMS: &str = "jepsen/claims.md";
-pub(crate) const MUTANTS: &str = "jepsen/mutants/mutant.rs";
-pub(crate) const MUTANT_TESTS: &str = "jepsen/src/commands/mutants/table.rs";
+pub(crate) const MUTANTS: &str = "jepsen/mutants/README.md";
 const DOCUMENT: &str = "docs/GUARANTEES.md";
 const TRANSITIONS: &str = "docs/internals/TRANSITIONS.md";
 const WALK: &str = "tests/sim/src/cluster/walk/table.rs";
@@ -97,42 +96,35 @@ fn quoted(cell: &str) -> Vec<String> {
 /// Returns errors for tests and mutants that do not exist, and for mutants that no promise names.
 fn missing(claims: &[Claim]) -> Result<Vec<String>, String> {
     let mut missing = Vec::new();
-    let known = mutants(&read(MUTANTS)?);
-    let table = read(MUTANT_TESTS)?;
-    let mut named = BTreeSet::new();
+    let known = mutants()?;
     for claim in claims {
         for test in &claim.tests {
             if !exists(test)? {
                 missing.push(format!("claim {}: there is no test `{test}`", claim.number));
             }
         }
-        for mutant in &claim.mutants {
-            named.insert(mutant.clone());
-            if known.get(mutant) != Some(&claim.number) {
-                let text = format!("claim {}: {MUTANTS} has no `{mutant}`", claim.number);
-                missing.push(text);
-            }
-            if !table.contains(&format!("\"{mutant}\"")) {
-                missing.push(format!("`{mutant}` is not in {MUTANT_TESTS}"));
-            }
+        for mutant in claim.mutants.iter().filter(|mutant| !known.contains_key(*mutant)) {
+            missing.push(format!("claim {}: {MUTANTS} has no `{mutant}`", claim.number));
         }
     }
-    let unnamed = known.keys().filter(|mutant| !named.contains(*mutant));
-    missing.extend(unnamed.map(|mutant| format!("mutant `{mutant}` proves no claim")));
+    for (mutant, test) in &known {
+        if claims.iter().filter(|claim| claim.mutants.contains(mutant)).count() != 1 {
+            missing.push(format!("mutant `{mutant}` must prove one claim"));
+        }
+        if !(test.starts_with("kelson-sim ") || test.starts_with("model ") || exists(test)?) {
+            missing.push(format!("mutant `{mutant}`: there is no test `{test}`"));
+        }
+    }
     Ok(missing)
 }
 
-/// Reads name and promise of each mutant from the source text of [`MUTANTS`].
-pub(crate) fn mutants(source: &str) -> BTreeMap<String, u32> {
-    let mut found = BTreeMap::new();
-    for row in source.split('(').skip(1) {
-        let mut cells = row.splitn(3, ',').map(str::trim);
-        let (Some(name), Some(claim)) = (cells.next(), cells.next()) else { continue };
-        if let Ok(claim) = claim.parse() {
-            found.insert(name.trim_matches('"').to_owned(), claim);
-        }
-    }
-    found
+/// The name of each mutant, and the test that must notice it.
+pub(crate) fn mutants() -> Result<BTreeMap<String, String>, String> {
+    let table = read(MUTANTS)?;
+    let rows = table.lines().filter(|line| line.starts_with("| `")).map(quoted);
+    let pair = |row| <[String; 2]>::try_from(row).map(Into::into);
+    let pairs: Result<_, _> = rows.map(pair).collect();
+    pairs.map_err(|row| format!("{MUTANTS}: {row:?} is not a mutant and its test"))
 }
 
 fn exists(test: &str) -> Result<bool, String> {
@@ -228,7 +220,7 @@ fn document(claims: &[Claim]) -> String {
 mod tests {
     use super::*;
 
-    const ROW: &str = "| 7 | It holds. | `crash::no_such_test`, `script kv/put` | `local-reads` |";
+    const ROW: &str = "| 7 | It holds. | `crash::no_such_test`, `script kv/put` | `local-rads` |";
 
     #[test]
     fn a_row_is_taken_apart_and_checked() {
@@ -237,8 +229,8 @@ mod tests {
         let missing = missing(&claims).expect("the sources are there");
         let says = |text: &str| missing.iter().any(|line| line.contains(text));
         assert!(says("no test `crash::no_such_test`") && !says("kv/put"), "{missing:?}");
-        assert!(says("has no `local-reads`"), "it belongs to another claim: {missing:?}");
-        assert!(says("mutant `skip-fsync` proves no claim"), "{missing:?}");
+        assert!(says("has no `local-rads`"), "{missing:?}");
+        assert!(says("mutant `skip-fsync` must prove one claim"), "{missing:?}");
     }
 
     #[test]
@@ -247,13 +239,5 @@ mod tests {
         assert!(row("`script kv/put`").is_ok());
         assert!(row("`script kv/none`").is_err_and(|error| error.contains("no test")));
         assert!(row("words").is_err_and(|error| error.contains("no proof")));
-    }
-
-    #[test]
-    fn every_mutant_of_the_source_is_read() {
-        let known = mutants(&read(MUTANTS).expect("the table"));
-        assert_eq!(known.get("local-reads"), Some(&1));
-        assert_eq!(known.get("events-lost-at-install"), Some(&10), "written over several lines");
-        assert!(known.len() > 40, "{known:?}");
     }
 }

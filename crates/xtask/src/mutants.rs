@@ -10,12 +10,14 @@ use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use crate::binaries::{cargo, root, run_command};
-use crate::guarantees::{MUTANT_TESTS, MUTANTS, mutants};
+use crate::guarantees::{MUTANTS, mutants};
 
 const PATCHES: &str = "jepsen/mutants";
-/// The patch that is no mutant: it connects the binaries with [`MUTANTS`], which selects one.
+/// The code that selects the mutant of a process.
+const SELECTOR: &str = "jepsen/mutants/mutant.rs";
+/// The patch that is no mutant: it connects the binaries with [`SELECTOR`].
 const SWITCH: &str = "switch";
-/// Where the copy has [`MUTANTS`].
+/// Where the copy has [`SELECTOR`].
 const SWITCH_SOURCE: &str = "crates/storage/src/mutant.rs";
 
 pub(crate) fn check() -> Result<(), String> {
@@ -72,18 +74,9 @@ fn patches() -> Result<Vec<Patch>, String> {
     Ok(patches)
 }
 
-/// Compares the patches with the two tables of mutants.
+/// Compares the patches with the table of mutants.
 fn differences(patches: &[Patch]) -> Result<Vec<String>, String> {
-    let read = |path: &str| {
-        fs::read_to_string(root().join(path)).map_err(|error| format!("{path}: {error}"))
-    };
-    let listed = mutants(&read(MUTANTS)?);
-    let tested = read(MUTANT_TESTS)?;
-    let tested: BTreeSet<&str> = tested
-        .split("of(")
-        .skip(1)
-        .filter_map(|row| row.trim_start().strip_prefix('"')?.split('"').next())
-        .collect();
+    let listed = mutants()?;
     let mut wrong = Vec::new();
     for (name, text) in patches.iter().filter(|(name, _)| name != SWITCH) {
         if !text.contains(&format!("mutant::is(\"{name}\")")) {
@@ -93,16 +86,8 @@ fn differences(patches: &[Patch]) -> Result<Vec<String>, String> {
             wrong.push(format!("{name}.patch: {MUTANTS} has no row for it"));
         }
     }
-    for name in listed.keys() {
-        if !patches.iter().any(|(patch, _)| patch == name) {
-            wrong.push(format!("{name}: {PATCHES} has no patch for it"));
-        }
-        if !tested.contains(name.as_str()) {
-            wrong.push(format!("{name}: {MUTANT_TESTS} names no test for it"));
-        }
-    }
-    let strangers = tested.iter().filter(|name| !listed.contains_key(**name));
-    wrong.extend(strangers.map(|name| format!("{name}: it is only in {MUTANT_TESTS}")));
+    let lost = listed.keys().filter(|name| patches.iter().all(|(patch, _)| patch != *name));
+    wrong.extend(lost.map(|name| format!("{name}: {PATCHES} has no patch for it")));
     Ok(wrong)
 }
 
@@ -116,7 +101,7 @@ fn patched(patches: &[Patch]) -> Result<tempfile::TempDir, String> {
     for path in changed.into_iter().filter(|path| root().join(path).is_file()) {
         copy(&root().join(path), &dir.path().join(path)).map_err(failed)?;
     }
-    copy(&root().join(MUTANTS), &dir.path().join(SWITCH_SOURCE)).map_err(failed)?;
+    copy(&root().join(SELECTOR), &dir.path().join(SWITCH_SOURCE)).map_err(failed)?;
     let mut wrong = Vec::new();
     for (name, text) in patches {
         let mut git = Command::new("git");
@@ -209,14 +194,14 @@ mod tests {
     }
 
     #[test]
-    fn a_mutant_needs_a_patch_and_a_row_in_both_tables() {
+    fn a_mutant_needs_a_patch_and_a_row() {
         let mut patches = patches().expect("the patches");
-        assert_eq!(differences(&patches).expect("the tables"), Vec::<String>::new());
+        assert_eq!(differences(&patches).expect("the table"), Vec::<String>::new());
         let (removed, _) = patches.remove(0);
         patches.push(patch("stranger", "Cargo.toml", "[workspace]"));
-        let wrong = differences(&patches).expect("the tables").join("\n");
+        let wrong = differences(&patches).expect("the table").join("\n");
         assert!(wrong.contains(&format!("{removed}: jepsen/mutants has no patch")), "{wrong}");
         assert!(wrong.contains("stranger.patch: it never asks"), "{wrong}");
-        assert!(wrong.contains("stranger.patch: jepsen/mutants/mutant.rs has no row"), "{wrong}");
+        assert!(wrong.contains("stranger.patch: jepsen/mutants/README.md has no row"), "{wrong}");
     }
 }

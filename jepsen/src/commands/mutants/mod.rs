@@ -4,9 +4,7 @@
 //! pass, then with it, where it must fail. A mutant that is not noticed reveals a gap in the
 //! tests. The command builds the tests but not the binary.
 
-mod table;
-
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -17,8 +15,9 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::sys;
-use table::{MUTANTS, Pairing, Test};
 
+/// The mutants, each with the test that must notice it.
+const TABLE: &str = include_str!("../../../mutants/README.md");
 /// The environment variable that selects the mutant.
 const VARIABLE: &str = "KELSON_SABOTAGE";
 /// A test that takes longer counts as not having noticed the mutant. On a busy machine, some take
@@ -36,15 +35,6 @@ enum End {
     Failed,
     /// The test could not run, tested nothing or took too long.
     Useless,
-}
-
-/// A row of the result table.
-struct Row {
-    mutant: &'static str,
-    claim: String,
-    test: String,
-    verdict: &'static str,
-    seconds: f64,
 }
 
 #[derive(clap::Args)]
@@ -66,54 +56,41 @@ pub(crate) fn run(Args { bin, store, only }: Args) -> Result<bool, String> {
             "mutants needs root: some tests make networks, or cut the power of a disk".into()
         );
     }
-    let claims = claims(&bin)?;
     let chosen = chosen(&only)?;
+    chosen.iter().try_for_each(|(mutant, _)| demand(&bin, mutant))?;
     std::fs::create_dir_all(&store).map_err(|error| format!("{}: {error}", store.display()))?;
     let runner = Runner { executables: executables(&root)?, bin, store };
-    let rows = runner.all(&chosen, &claims);
-    let table = report(&rows);
-    println!("\n{table}");
-    let path = runner.store.join("mutants.md");
-    std::fs::write(&path, table).map_err(|error| format!("{}: {error}", path.display()))?;
-    println!("table in {}; what the tests said lies beside it", path.display());
-    Ok(rows.iter().all(|row| row.verdict == "caught"))
+    let missed = runner.missed(&chosen);
+    println!("\n{} of {} caught; missed: {missed:?}", chosen.len() - missed.len(), chosen.len());
+    println!("what the tests said is in {}", runner.store.display());
+    Ok(missed.is_empty())
 }
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("jepsen/ lies in the root").to_owned()
 }
 
-/// Asks the binary for its mutants and the promise that each one breaks. The table must contain
-/// exactly these mutants.
-fn claims(bin: &Path) -> Result<BTreeMap<String, String>, String> {
+/// Refuses a binary that was built without this mutant. Its test would fail because no member starts.
+fn demand(bin: &Path, mutant: &str) -> Result<(), String> {
     let hint = "build it with `cargo xtask mutants`";
-    let asked = Command::new(bin).arg("--version").env(VARIABLE, "?").output();
+    let asked = Command::new(bin).arg("--version").env(VARIABLE, mutant).output();
     let output = asked.map_err(|error| format!("{}: {error}; {hint}", bin.display()))?;
-    if output.status.success() {
-        return Err(format!("{} has no mutants; {hint}", bin.display()));
+    match String::from_utf8_lossy(&output.stderr).contains("BROKEN ON PURPOSE") {
+        true => Ok(()),
+        false => Err(format!("{} has no mutant {mutant}; {hint}", bin.display())),
     }
-    let list = String::from_utf8_lossy(&output.stderr);
-    let words = list.lines().skip(1).map(str::split_whitespace);
-    let pair = |mut words: std::str::SplitWhitespace<'_>| {
-        Some((words.next()?.to_owned(), words.next()?.to_owned()))
-    };
-    let claims: BTreeMap<String, String> = words.filter_map(pair).collect();
-    let known: BTreeSet<&str> = MUTANTS.iter().map(|mutant| mutant.mutant).collect();
-    let has: BTreeSet<&str> = claims.keys().map(String::as_str).collect();
-    if known != has || known.len() != MUTANTS.len() {
-        let differ: Vec<&&str> = known.symmetric_difference(&has).collect();
-        return Err(format!("the table of mutants and {} differ: {differ:?}", bin.display()));
-    }
-    Ok(claims)
 }
 
-fn chosen(only: &[String]) -> Result<Vec<Pairing>, String> {
-    let known = |name: &&String| MUTANTS.iter().any(|mutant| mutant.mutant == **name);
-    if let Some(stray) = only.iter().find(|name| !known(name)) {
+/// The named mutants with their tests, or all.
+fn chosen(only: &[String]) -> Result<Vec<(&'static str, &'static str)>, String> {
+    let rows = TABLE.lines().filter_map(|row| row.strip_prefix("| `")?.strip_suffix("` |"));
+    let pair = |row: &'static str| row.split('`').next().zip(row.rsplit('`').next());
+    let mut all = Vec::from_iter(rows.filter_map(pair));
+    if let Some(stray) = only.iter().find(|name| all.iter().all(|(mutant, _)| mutant != name)) {
         return Err(format!("--only {stray}: there is no such mutant"));
     }
-    let wanted = |mutant: &&Pairing| only.is_empty() || only.iter().any(|n| n == mutant.mutant);
-    Ok(MUTANTS.iter().filter(wanted).copied().collect())
+    all.retain(|(mutant, _)| only.is_empty() || only.iter().any(|name| name == mutant));
+    Ok(all)
 }
 
 /// The copy of the source that has the mutants, and the build directory of `cargo xtask mutants`.
@@ -171,53 +148,40 @@ struct Runner {
 }
 
 impl Runner {
-    fn all(&self, chosen: &[Pairing], claims: &BTreeMap<String, String>) -> Vec<Row> {
-        let mut sound: BTreeMap<Test, End> = BTreeMap::new();
-        let mut rows = Vec::new();
-        for Pairing { mutant, test } in chosen {
-            let whole = *sound.entry(*test).or_insert_with(|| {
-                let (end, seconds) = self.one(test, "");
-                println!("{:26} {end:?} after {seconds:.1} s: {}", "(nothing broken)", name(test));
-                end
-            });
-            let (verdict, seconds) = match whole {
-                End::Passed => {
-                    let (end, seconds) = self.one(test, mutant);
-                    (verdict(end), seconds)
-                }
-                End::Failed => ("NOT TRIED: the test fails on what is whole", 0.0),
-                End::Useless => ("NOT TRIED: the test cannot be run", 0.0),
+    /// Prints the verdict on each mutant, and returns those that were not caught.
+    fn missed<'a>(&self, chosen: &[(&'a str, &str)]) -> Vec<&'a str> {
+        let mut sound = BTreeMap::new();
+        let mut missed = Vec::new();
+        for &(mutant, test) in chosen {
+            let whole = *sound.entry(test).or_insert_with(|| self.one(test, ""));
+            let begun = Instant::now();
+            let verdict = match whole {
+                End::Passed => match self.one(test, mutant) {
+                    End::Failed => "caught",
+                    End::Passed => "SURVIVED",
+                    End::Useless => "GIVEN UP",
+                },
+                End::Failed => "NOT TRIED: the test fails on what is whole",
+                End::Useless => "NOT TRIED: the test cannot be run",
             };
-            println!("{mutant:26} {verdict} after {seconds:.1} s: {}", name(test));
-            let claim = claims[*mutant].clone();
-            rows.push(Row { mutant, claim, test: name(test), verdict, seconds });
+            println!("{mutant:26} {verdict} after {:.1?}: {test}", begun.elapsed());
+            missed.extend((verdict != "caught").then_some(mutant));
         }
-        rows
+        missed
     }
 
     /// Runs a test with a mutant, or on the intact binary if `mutant` is empty. The output goes
     /// to a file.
-    fn one(&self, test: &Test, mutant: &str) -> (End, f64) {
-        let begun = Instant::now();
-        let end = self.start(test, mutant).and_then(|child| wait(child, begun + LIMIT));
-        let end = end.unwrap_or_else(|error| {
-            println!("{}: {error}", name(test));
-            End::Useless
-        });
-        (end, begun.elapsed().as_secs_f64())
+    fn one(&self, test: &str, mutant: &str) -> End {
+        let end = self.start(test, mutant).and_then(|child| wait(child, Instant::now() + LIMIT));
+        end.inspect_err(|error| println!("{test}: {error}")).unwrap_or(End::Useless)
     }
 
-    /// The file that receives the output of a test.
-    fn output(&self, test: &Test, mutant: &str) -> PathBuf {
-        let label = if mutant.is_empty() { "whole" } else { mutant };
-        let file: String =
-            name(test).chars().map(|c| if c.is_alphanumeric() { c } else { '-' }).collect();
-        self.store.join(format!("{label}.{file}.txt"))
-    }
-
-    fn start(&self, test: &Test, mutant: &str) -> io::Result<Child> {
+    fn start(&self, test: &str, mutant: &str) -> io::Result<Child> {
         let mut command = self.command(test)?;
-        let out = File::create(self.output(test, mutant))?;
+        let label = if mutant.is_empty() { "whole" } else { mutant };
+        let file = test.replace(|letter: char| !letter.is_alphanumeric(), "-");
+        let out = File::create(self.store.join(format!("{label}.{file}.txt")))?;
         command.envs(SHORTER).env("KELSON_BIN", &self.bin).env(VARIABLE, mutant);
         command.stdin(Stdio::null()).stdout(out.try_clone()?).stderr(out);
         sys::tie(&mut command);
@@ -225,75 +189,61 @@ impl Runner {
         command.spawn()
     }
 
-    fn command(&self, test: &Test) -> io::Result<Command> {
-        let binary = |name: String| {
-            let found = self.executables.get(&name);
-            found.ok_or_else(|| io::Error::other(format!("cargo built no {name}")))
-        };
-        Ok(match test {
-            Test::Script(script) => {
-                let mut command = Command::new(binary("bin/golden".into())?);
-                command.arg(&self.bin).arg(script);
-                command
+    fn command(&self, test: &str) -> io::Result<Command> {
+        let (kind, words) = test.split_once(' ').unwrap_or((test, ""));
+        let mut command;
+        match kind {
+            "script" => {
+                command = Command::new(self.executable("bin/golden")?);
+                command.arg(&self.bin).arg(words);
             }
-            Test::Cargo(file, name) => {
-                single_test(binary("test/members".into())?, &format!("{file}::{name}"))?
+            "model" => {
+                command = Command::new(self.executable("copy/test/model")?);
+                command.env("KELSON_BACKUP_SEEDS", words);
             }
-            Test::Etcd(name) => single_test(binary("test/etcd".into())?, name)?,
-            Test::Storage(file, name) => {
-                let (file, name) = match *file {
-                    "" => ("copy/own/kelson_storage", (*name).to_owned()),
-                    file => ("copy/test/storage", format!("{file}::{name}")),
-                };
-                let mut command = single_test(binary(file.into())?, &name)?;
+            "jepsen" => {
+                command = Command::new(std::env::current_exe()?);
+                command.args(words.split(' ')).arg("--bin").arg(&self.bin);
+                command.arg("--store").arg(self.store.join("runs"));
+            }
+            "kelson-sim" => {
+                command = Command::new(self.bin.with_file_name(kind));
+                command.args(words.split(' ')).arg("--keep").arg(self.store.join("sim"));
+            }
+            "kelson-storage:" => {
+                command = self.single(&["copy/own/kelson_storage", "copy/test/storage"], words)?;
                 // The directory in which cargo runs these tests.
                 command.current_dir(copy().0.join("crates/storage"));
-                command
             }
-            Test::Server(name) => single_test(binary("copy/own/kelson_server".into())?, name)?,
-            Test::Model(seeds) => {
-                let mut command = Command::new(binary("copy/test/model".into())?);
-                command.env("KELSON_BACKUP_SEEDS", seeds);
-                command
-            }
-            Test::Jepsen(words) => {
-                let mut command = Command::new(std::env::current_exe()?);
-                command.args(*words).arg("--bin").arg(&self.bin);
-                command.arg("--store").arg(self.store.join("runs"));
-                command
-            }
-            Test::Sim(words) => {
-                let mut command = Command::new(self.bin.with_file_name("kelson-sim"));
-                command.args(*words).arg("--keep").arg(self.store.join("sim"));
-                command
-            }
-        })
+            "kelson-server:" => command = self.single(&["copy/own/kelson_server"], words)?,
+            _ => command = self.single(&["test/members", "test/etcd"], test)?,
+        }
+        Ok(command)
     }
-}
 
-/// The command that runs one test. `name` lacks the modules of tiers, so a test can change its tier.
-fn single_test(binary: &Path, name: &str) -> io::Result<Command> {
-    let listed = Command::new(binary).args(["--list", "--format=terse"]).output()?.stdout;
-    let listed = String::from_utf8_lossy(&listed);
-    let is_wanted = |path: &&str| {
-        path.split("::").filter(|part| !["slow", "nightly"].contains(part)).eq(name.split("::"))
-    };
-    let path = listed.lines().filter_map(|line| line.strip_suffix(": test")).find(is_wanted);
-    let mut command = Command::new(binary);
-    command.args(["--exact", path.ok_or_else(|| io::Error::other("there is no such test"))?]);
-    Ok(command)
-}
+    fn executable(&self, name: &str) -> io::Result<&PathBuf> {
+        self.executables.get(name).ok_or_else(|| io::Error::other(format!("cargo built no {name}")))
+    }
 
-fn name(test: &Test) -> String {
-    match test {
-        Test::Script(script) => format!("golden {script}"),
-        Test::Cargo(file, name) => format!("{file} {name}"),
-        Test::Etcd(name) => format!("etcd {name}"),
-        Test::Storage(file, name) => format!("storage {file} {name}"),
-        Test::Server(name) => format!("server {name}"),
-        Test::Model(seeds) => format!("backup model {seeds}"),
-        Test::Jepsen(words) => format!("jepsen {}", words.join(" ")),
-        Test::Sim(words) => format!("kelson-sim {}", words.join(" ")),
+    /// The command that runs the test `name` or `module::name`, whatever its tier is.
+    fn single(&self, executables: &[&str], test: &str) -> io::Result<Command> {
+        let (module, name) = test.split_once("::").unwrap_or(("", test));
+        let is_wanted = |path: &&str| {
+            path.ends_with(&format!("::{name}"))
+                && (module.is_empty() || path.split("::").any(|part| part == module))
+        };
+        for executable in executables {
+            let binary = self.executable(executable)?;
+            let listed = Command::new(binary).args(["--list", "--format=terse"]).output()?.stdout;
+            let listed = String::from_utf8_lossy(&listed);
+            let mut paths = listed.lines().filter_map(|line| line.strip_suffix(": test"));
+            if let Some(path) = paths.find(is_wanted) {
+                let mut command = Command::new(binary);
+                command.args(["--exact", path]);
+                return Ok(command);
+            }
+        }
+        Err(io::Error::other("there is no such test"))
     }
 }
 
@@ -316,22 +266,4 @@ fn wait(mut child: Child, until: Instant) -> io::Result<End> {
         }
         std::thread::sleep(POLL_EVERY);
     }
-}
-
-fn verdict(end: End) -> &'static str {
-    match end {
-        End::Failed => "caught",
-        End::Passed => "SURVIVED",
-        End::Useless => "GIVEN UP",
-    }
-}
-
-fn report(rows: &[Row]) -> String {
-    let mut out = String::from("| mutant | claim | test | verdict | seconds |\n");
-    out += "|---|---|---|---|---|\n";
-    for Row { mutant, claim, test, verdict, seconds } in rows {
-        out += &format!("| {mutant} | {claim} | {test} | {verdict} | {seconds:.1} |\n");
-    }
-    let caught = rows.iter().filter(|row| row.verdict == "caught").count();
-    out + &format!("\n{caught} of {} caught\n", rows.len())
 }
