@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::sys;
 
 /// The mutants, each with the test that must notice it.
-const TABLE: &str = include_str!("../../../mutants/README.md");
+const TABLE: &str = include_str!("../../mutants/README.md");
 /// The environment variable that selects the mutant.
 const VARIABLE: &str = "KELSON_SABOTAGE";
 /// A test that takes longer counts as not having noticed the mutant. On a busy machine, some take
