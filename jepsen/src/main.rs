@@ -84,8 +84,6 @@ enum Command {
     Scenario(commands::scenario::Args),
     /// New clusters and seeds until the first violation
     Soak(commands::soak::Args),
-    /// Repeat a recorded run with its seed and schedule
-    Replay(commands::replay::Args),
     /// Reduce a bad history to what shows the violation
     Shrink(commands::shrink::Args),
     /// Check a recorded run again and draw its timeline
@@ -110,8 +108,6 @@ enum Command {
     Mutants(commands::mutants::Args),
     /// Stores with known flaws; each flaw must be found
     KnownBad(commands::known_bad::Args),
-    /// Check a recorded run again
-    Check { dir: String },
     /// Plant errors in correct histories; each must be found
     Selftest(selftest::Args),
 }
@@ -121,7 +117,6 @@ fn main() -> ExitCode {
         Command::Run(args) => commands::run::run(args),
         Command::Scenario(args) => commands::scenario::run(args),
         Command::Soak(args) => commands::soak::run(args),
-        Command::Replay(args) => commands::replay::run(args),
         Command::Shrink(args) => commands::shrink::run(args),
         Command::Report(args) => commands::report::run(args),
         Command::Mixes(args) => commands::mixes::run(args),
@@ -134,7 +129,6 @@ fn main() -> ExitCode {
         Command::Wiped(args) => commands::wiped::run(args),
         Command::Mutants(args) => commands::mutants::run(args),
         Command::KnownBad(args) => commands::known_bad::run(args),
-        Command::Check { dir } => check_again(&dir),
         Command::Selftest(args) => selftest::run(args),
     };
     match valid {
@@ -145,17 +139,6 @@ fn main() -> ExitCode {
             ExitCode::from(2)
         }
     }
-}
-
-fn check_again(dir: &str) -> Result<bool, String> {
-    let dir = run::existing(dir)?;
-    let history = history::History::load(dir).map_err(|error| error.to_string())?;
-    let violations = check::violations(&history);
-    for violation in &violations {
-        println!("{violation}");
-    }
-    println!("{} operations, {} violations", history.ops.len(), violations.len());
-    Ok(violations.is_empty())
 }
 
 #[cfg(test)]

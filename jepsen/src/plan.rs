@@ -176,6 +176,7 @@ impl PlanArgs {
 }
 
 /// Reads options that do not come from this process's command line.
+#[cfg(test)]
 pub(crate) fn parse<A: clap::Args>(words: &[impl AsRef<str>]) -> Result<A, String> {
     let command = A::augment_args(clap::Command::new("jepsen").no_binary_name(true));
     let found = command.try_get_matches_from(words.iter().map(AsRef::as_ref));

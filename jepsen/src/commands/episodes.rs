@@ -13,7 +13,7 @@ use crate::sys;
 #[derive(Default)]
 pub(super) struct Tally {
     runs: usize,
-    pub(super) violated: usize,
+    violated: usize,
     /// Runs that found no problem, but did not test everything or left no result.
     untested: usize,
 }

@@ -8,7 +8,6 @@ pub(crate) mod migrate;
 pub(crate) mod mixes;
 pub(crate) mod mutants;
 pub(crate) mod presets;
-pub(crate) mod replay;
 pub(crate) mod report;
 pub(crate) mod run;
 pub(crate) mod scenario;

@@ -52,26 +52,6 @@ pub(crate) struct Args {
     load: matrix::Args,
 }
 
-impl Args {
-    /// The plan of these options, and the words for all others but `--schedule`.
-    pub(super) fn for_replay(self) -> Result<(Plan, Vec<String>), String> {
-        let matrix::Args { workloads, classes, seconds, rate, disk, plan } = self.load;
-        let mut words = vec![format!("--seconds={seconds}"), format!("--rate={rate}")];
-        words.push(format!("--disk={disk}"));
-        for (flag, values) in [("workload", workloads), ("class", classes), ("fault", self.faults)]
-        {
-            words.extend(values.iter().map(|value| format!("--{flag}={value}")));
-        }
-        words.extend(self.with.iter().map(|feature| format!("--with={}", feature.name())));
-        let switches =
-            [("--smoke", self.smoke), ("--calm", self.calm), ("--rootless", self.rootless)];
-        words.extend(
-            switches.iter().filter(|(_, is_on)| *is_on).map(|(flag, _)| (*flag).to_owned()),
-        );
-        Ok((plan.plan("replay")?, words))
-    }
-}
-
 pub(crate) fn run(args: Args) -> Result<bool, String> {
     if args.matrix {
         return matrix::run(args.load);

@@ -2,7 +2,7 @@
 //! violation. It removes, in this order: everything after some revision, notes of the workload,
 //! reads, writes without effect, whole keys, and single writes with their events. Each step must
 //! keep the violation and must not cause violations of other rules. The result is in `DIR/shrunk`,
-//! for `jepsen check`.
+//! for `jepsen report`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
