@@ -42,26 +42,14 @@ pub(crate) struct Summary {
     pub(crate) events: usize,
 }
 
-/// Size of a binary and its modification time, as Unix time in seconds. Together they
-/// identify a build.
-pub(crate) fn build(bin: &Path) -> [Option<u64>; 2] {
-    let bin = std::fs::metadata(bin).ok();
-    let built = bin.as_ref().and_then(|bin| bin.modified().ok());
-    let since = built.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
-    [bin.map(|bin| bin.len()), since.map(|since| since.as_secs())]
-}
-
 /// Writes `run.json`, which describes the command, the binary under test and the machine.
 pub(crate) fn describe(plan: &Plan, dir: &Path) -> io::Result<()> {
-    let [bytes, built] = build(&plan.bin);
     let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
     let description = serde_json::json!({
         "command": plan.name,
         "arguments": std::env::args().skip(1).collect::<Vec<_>>(),
         "target": plan.target.name(),
         "program": plan.bin,
-        "program_bytes": bytes,
-        "program_built": built,
         "members": plan.members,
         "etcd_members": plan.etcd_members,
         "flags": plan.extra,

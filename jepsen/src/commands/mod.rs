@@ -3,7 +3,6 @@
 pub(crate) mod doctor;
 mod episodes;
 pub(crate) mod known_bad;
-pub(crate) mod matrix;
 pub(crate) mod migrate;
 pub(crate) mod mixes;
 pub(crate) mod mutants;

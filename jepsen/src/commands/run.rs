@@ -9,14 +9,13 @@ use kelson_fabric::Capture;
 use kelson_image::Kind;
 use kelson_testkit::page;
 
-use super::matrix;
 use crate::cluster::Target;
 use crate::doctor;
 use crate::fault::Class;
 use crate::feature::Feature;
 use crate::features;
 use crate::nemesis::Fault;
-use crate::plan::Plan;
+use crate::plan::{Plan, PlanArgs};
 use crate::run::CAPTURE;
 use crate::run::inside;
 use crate::schedule::{self, Schedule};
@@ -27,9 +26,11 @@ pub(crate) struct Args {
     /// Ten faults of six classes, about a minute
     #[arg(long, conflicts_with_all = ["faults", "classes", "calm"])]
     smoke: bool,
-    /// Every workload against every class of faults, and a table
-    #[arg(long, conflicts_with_all = ["smoke", "faults", "calm", "schedule", "rootless"])]
-    matrix: bool,
+    #[arg(long, default_value = Workload::Mixed.name(), value_parser = Workload::named)]
+    workload: Workload,
+    /// Only the faults of this class; may be repeated
+    #[arg(long = "class", value_name = "CLASS", value_parser = Class::named)]
+    classes: Vec<Class>,
     /// Only this fault; may be repeated
     #[arg(long = "fault", value_name = "FAULT")]
     faults: Vec<String>,
@@ -40,30 +41,29 @@ pub(crate) struct Args {
     #[arg(long, value_name = "FILE")]
     schedule: Option<PathBuf>,
     /// Make each fault once, and check what `kelson doctor` says about it
-    #[arg(long, conflicts_with_all = ["matrix", "schedule"])]
+    #[arg(long, conflicts_with = "schedule")]
     doctor: bool,
     /// Features beside the faults, with commas between
-    #[arg(long, value_delimiter = ',', value_name = "FEATURE", conflicts_with_all = ["matrix", "doctor"])]
+    #[arg(long, value_delimiter = ',', value_name = "FEATURE", conflicts_with = "doctor")]
     with: Vec<Feature>,
     /// Use loopback instead of network namespaces
     #[arg(long)]
     rootless: bool,
+    #[arg(long, default_value_t = 30)]
+    seconds: u64,
+    /// Requested operations per second; a slow machine may reach less
+    #[arg(long, default_value_t = 300)]
+    rate: u64,
+    /// The file system of each member: ext4, xfs, none or auto
+    #[arg(long, default_value = "auto")]
+    disk: String,
     #[command(flatten)]
-    load: matrix::Args,
+    plan: PlanArgs,
 }
 
 pub(crate) fn run(args: Args) -> Result<bool, String> {
-    if args.matrix {
-        return matrix::run(args.load);
-    }
-    let smoke = args.smoke;
     let faults = wanted(&args)?;
-    let matrix::Args { workloads, seconds, rate, disk, plan, .. } = args.load;
-    let workload = match &workloads[..] {
-        [] => Workload::Mixed,
-        [name] => Workload::named(name)?,
-        _ => return Err("only --matrix takes more than one --workload".into()),
-    };
+    let Args { smoke, workload, seconds, rate, disk, plan, .. } = args;
     let name = if smoke { "run-smoke".into() } else { format!("run-{}", workload.name()) };
     let mut plan = Plan { rootless: args.rootless, doctor: args.doctor, ..plan.plan(&name)? };
     if plan.doctor && (plan.members != 3 || plan.etcd_members > 0 || plan.target != Target::Kelson)
@@ -128,13 +128,10 @@ fn wanted(args: &Args) -> Result<Vec<Fault>, String> {
     if args.calm {
         return Ok(Vec::new());
     }
-    let classes: Result<Vec<Class>, String> =
-        args.load.classes.iter().map(|name| Class::named(name)).collect();
-    let classes = classes?;
-    let from: Vec<Fault> = match classes.is_empty() {
+    let from: Vec<Fault> = match args.classes.is_empty() {
         true if args.rootless => Fault::of(Class::Process),
         true => Fault::all().collect(),
-        false => classes.into_iter().flat_map(Fault::of).collect(),
+        false => args.classes.iter().copied().flat_map(Fault::of).collect(),
     };
     Fault::named(&args.faults, &from)
 }

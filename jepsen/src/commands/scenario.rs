@@ -20,7 +20,8 @@ use crate::workload::Shape;
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Without a name, all
-    names: Vec<String>,
+    #[arg(value_parser = Scenario::named)]
+    names: Vec<Scenario>,
     /// Requested operations per second
     #[arg(long, default_value_t = Shape::default().rate)]
     rate: u64,
@@ -33,15 +34,13 @@ pub(crate) struct Args {
 
 pub(crate) fn run(Args { names, rate, is_old, plan }: Args) -> Result<bool, String> {
     let plan = plan.plan("scenario")?;
-    let chosen: Result<Vec<Scenario>, String> =
-        names.iter().map(|name| Scenario::named(name)).collect();
-    match chosen?.as_slice() {
+    match names.as_slice() {
         [one] => play(plan, *one, rate, is_old),
         _ if is_old || rate != Shape::default().rate => {
             Err("--rate and --old-etcd are for one scenario".into())
         }
-        [] => several(&plan, &Scenario::all())?.end(),
-        some => several(&plan, some)?.end(),
+        [] => several(&plan, &Scenario::all()),
+        some => several(&plan, some),
     }
 }
 
@@ -86,7 +85,7 @@ async fn staged(run: &Run, scenario: Scenario) -> io::Result<Extra> {
 }
 
 /// Runs each scenario in a separate process and prints a table.
-pub(super) fn several(plan: &Plan, scenarios: &[Scenario]) -> Result<Tally, String> {
+fn several(plan: &Plan, scenarios: &[Scenario]) -> Result<bool, String> {
     let named = format!("scenarios-{}-{}", plan.target.name(), plan.seed);
     let dir = plan.into.clone().unwrap_or_else(|| plan.store.join(named));
     let mut table = String::from("| scenario | claim | verdict |\n|---|---|---|\n");
@@ -107,5 +106,5 @@ pub(super) fn several(plan: &Plan, scenarios: &[Scenario]) -> Result<Tally, Stri
     println!("\n{table}");
     std::fs::create_dir_all(&dir).map_err(|error| error.to_string())?;
     std::fs::write(dir.join("scenarios.md"), table).map_err(|error| error.to_string())?;
-    Ok(tally)
+    tally.end()
 }
