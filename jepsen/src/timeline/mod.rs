@@ -1,9 +1,8 @@
 //! Draws a run as `timeline.html`, a single file without external resources. The operations that
-//! prove a violation come first, then a lane for each client, then latency and availability of the
+//! prove a violation come first, then a lane for each client, around them and in the
 //! whole run, with faults as colored bands. The file size is limited, however long the run was.
 
 mod lanes;
-mod plots;
 
 use std::fmt::Write as _;
 
@@ -82,10 +81,6 @@ pub(crate) fn html(picture: &Picture<'_>) -> String {
     }
     let end = ops.iter().map(|op| seconds(op.end)).fold(1.0, f64::max);
     let whole = Span { from: 0.0, to: end };
-    out += "<h2>Latency</h2>\n";
-    out += &plots::latency(picture, &named_in_proofs, whole);
-    out += "<h2>Answers per second</h2>\n";
-    out += &plots::availability(picture, whole);
     out += "<h2>The whole run</h2>\n";
     out += &lanes::svg(picture, &named_in_proofs, whole);
     out += "<h2>Faults</h2>\n";
@@ -342,7 +337,7 @@ mod tests {
     fn what_a_proof_names_is_outlined_in_red() {
         let text = drawn(500);
         assert!(text.contains("stroke=\"#d00\""));
-        assert!(text.find("The operations that prove it") < text.find("Latency"));
+        assert!(text.find("The operations that prove it") < text.find("The whole run"));
     }
 
     #[test]
