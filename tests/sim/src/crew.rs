@@ -1,9 +1,18 @@
 //! Runs a list of jobs on several threads. Each thread usually waits for a child process that does
-//! the work.
+//! the work, and that gets its task as JSON.
 
-use std::process::ExitCode;
+use std::path::Path;
+use std::process::{Command, ExitCode};
 
 use parking_lot::Mutex;
+use serde::Serialize;
+
+/// The command that gives a task to a child process. `binary` is the path of this binary.
+pub(crate) fn child(binary: &Path, name: &str, task: &impl Serialize) -> Command {
+    let mut command = Command::new(binary);
+    command.arg(name).arg(serde_json::to_string(task).expect("a task is plain data"));
+    command
+}
 
 /// Calls `work` for each item, on `workers` threads. `work` also gets the number of its worker,
 /// starting at 0.

@@ -2,11 +2,12 @@
 //! reports.
 
 use kelson_random::Rng;
+use serde::{Deserialize, Serialize};
 
 use crate::disk::Cut;
 
 /// A filter for the kinds of crash.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, clap::ValueEnum)]
 pub enum Only {
     /// Kills and power cuts.
     All,
@@ -17,7 +18,7 @@ pub enum Only {
 }
 
 /// The crashes to try at each position.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Choice {
     /// Which kinds of crash.
     pub only: Only,
@@ -46,30 +47,5 @@ impl Choice {
         }
         cuts.retain(|(name, _)| self.one.as_ref().is_none_or(|one| one == name));
         cuts
-    }
-
-    /// Formats the choice as command-line arguments for a worker.
-    pub fn to_words(&self) -> [String; 3] {
-        let only = match self.only {
-            Only::All => "all",
-            Only::Kill => "kill",
-            Only::Power => "power",
-        };
-        let one = self.one.clone().unwrap_or_else(|| "-".to_owned());
-        [only.to_owned(), self.subsets.to_string(), one]
-    }
-
-    /// Parses the output of [`Choice::to_words`].
-    pub fn from_words(words: &[String]) -> Result<Self, String> {
-        let [only, subsets, one] = words else { return Err("three words make a choice".into()) };
-        let only = match only.as_str() {
-            "all" => Only::All,
-            "kill" => Only::Kill,
-            "power" => Only::Power,
-            other => return Err(format!("--only {other:?} is neither kill nor power")),
-        };
-        let subsets = subsets.parse().map_err(|_| format!("{subsets:?} is no number"))?;
-        let one = (one != "-").then(|| one.clone());
-        Ok(Self { only, subsets, one })
     }
 }

@@ -6,18 +6,19 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::Mutex;
+use std::process::{Child, ChildStdin, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
+use crate::crew::{child, share_out};
 use crate::image::{check_complete, fast_dir};
 use crate::plan::{Plan, Scale};
 use crate::record::Recorder;
-use crate::recover::hashes;
 use crate::run::DIED;
 use crate::trace::{self, Call};
-use crate::worker::{Task, disk_after, said};
+use crate::worker::{Said, Task, disk_after, write_hashes};
 
 /// Number of positions that a worker gets at a time.
 const RANGE: usize = 24;
@@ -95,10 +96,7 @@ pub fn record(binary: &Path, scale: Scale) -> Result<Vec<Call>, String> {
     let mut recorder = Recorder::new(&root, &marks).map_err(|error| error.to_string())?;
     let mut step = 0;
     loop {
-        let mut command = Command::new(binary);
-        command.arg("member").arg(root.join("data")).arg(&marks).arg(step.to_string());
-        command.args([scale.seed.to_string(), scale.operations.to_string()]);
-        without_sync(&mut command);
+        let mut command = child(binary, "member", &(root.join("data"), &marks, step, scale));
         match recorder.run(&mut command)? {
             0 => break,
             code if code == i32::from(DIED) => step = last_step(&marks)?,
@@ -111,12 +109,6 @@ pub fn record(binary: &Path, scale: Scale) -> Result<Vec<Call>, String> {
     Ok(calls)
 }
 
-/// Hides the binary `sync`, which sled runs whenever it opens a database. It would hide missing
-/// syncs in Kelson, and the machine of a user may not have it.
-pub(crate) fn without_sync(command: &mut Command) {
-    command.env("PATH", "/nonexistent");
-}
-
 fn last_step(marks: &Path) -> Result<usize, String> {
     let text = std::fs::read_to_string(marks).map_err(|error| error.to_string())?;
     let step = text.lines().rev().find_map(|line| line.strip_prefix("step ")?.parse().ok());
@@ -126,9 +118,7 @@ fn last_step(marks: &Path) -> Result<usize, String> {
 /// Writes the trace and the hashes into the task's directory, where the workers read them.
 pub fn prepare(task: &Task, calls: &[Call]) -> Result<(), String> {
     trace::save(&task.home.join("trace"), calls).map_err(|error| format!("save: {error}"))?;
-    let lines: String =
-        hashes(&Plan::new(task.scale))?.iter().map(|hash| format!("{hash}\n")).collect();
-    std::fs::write(task.home.join("hashes"), lines).map_err(|error| format!("save: {error}"))
+    write_hashes(&task.home.join("hashes"), &Plan::new(task.scale))
 }
 
 /// Number of calls of each kind.
@@ -174,25 +164,16 @@ pub fn enumerate(
     let (next, last) = extent.places;
     let violations_max = extent.violations_max;
     let work = Mutex::new(Work { next, last, violations_max, report: Report::default() });
-    let serve = |number| {
-        let served = serve_ranges(binary, task, number, &work, progress);
-        if served.is_err() {
+    let done = share_out(0..extent.workers, extent.workers, &|_, number| {
+        serve_ranges(binary, task, number, &work, progress).inspect_err(|_| {
             // The other workers finish their ranges and get no more.
-            let mut work = lock(&work);
+            let mut work = work.lock();
             work.next = work.last + 1;
-        }
-        served
-    };
-    let results: Vec<Result<(), String>> = std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..extent.workers).map(|n| scope.spawn(move || serve(n))).collect();
-        let join = |thread: std::thread::ScopedJoinHandle<'_, _>| {
-            thread.join().unwrap_or_else(|_| Err("a thread of the enumeration panicked".to_owned()))
-        };
-        threads.into_iter().map(join).collect()
+        })
     });
-    let mut report = lock(&work).report.clone();
+    let mut report = work.into_inner().report;
     report.violations.sort_by(|a, b| (a.place, &a.cut).cmp(&(b.place, &b.cut)));
-    match results.into_iter().collect::<Result<(), String>>() {
+    match done {
         Err(text) if report.violations.is_empty() => return Err(text),
         Err(text) => {
             eprintln!("kelson-sim: {text}");
@@ -201,10 +182,6 @@ pub fn enumerate(
         Ok(()) => {}
     }
     Ok(report)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 /// Passes ranges to one worker process, and replaces the process if it dies.
@@ -217,16 +194,16 @@ fn serve_ranges(
 ) -> Result<(), String> {
     let mut worker = WorkerProcess::start(binary, task, number)?;
     loop {
-        let Some((mut from, to)) = lock(work).take() else { return worker.stop() };
+        let Some((mut from, to)) = work.lock().take() else { return worker.stop() };
         while from <= to {
             let (tried, died_at) = worker.range(from, to)?;
-            lock(work).report.add(tried);
+            work.lock().report.add(tried);
             let Some(place) = died_at else { break };
             // The other crashes at this position are not tried.
             from = place + 1;
             worker = WorkerProcess::start(binary, task, number)?;
         }
-        let left = lock(work).left();
+        let left = work.lock().left();
         progress(left);
     }
 }
@@ -234,7 +211,7 @@ fn serve_ranges(
 struct WorkerProcess {
     child: Child,
     input: Option<ChildStdin>,
-    lines: Receiver<String>,
+    lines: Receiver<Said>,
     log: PathBuf,
 }
 
@@ -243,17 +220,15 @@ impl WorkerProcess {
         let log = task.home.join(format!("worker-{number}.log"));
         let errors = File::options().create(true).append(true).open(&log);
         let errors = errors.map_err(|error| format!("{}: {error}", log.display()))?;
-        let mut command = Command::new(binary);
-        command.arg("worker").args(task.to_words());
+        let mut command = child(binary, "worker", task);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors);
-        without_sync(&mut command);
         let mut child = command.spawn().map_err(|error| format!("start a worker: {error}"))?;
         let (sender, lines) = channel();
         let output = child.stdout.take().expect("it was asked for");
         // This thread ends when the worker closes its output.
         std::thread::spawn(move || {
             let lines = BufReader::new(output).lines().map_while(Result::ok);
-            let mut words = lines.filter_map(|line| said(&line).map(ToOwned::to_owned));
+            let mut words = lines.filter_map(|line| serde_json::from_str(&line).ok());
             while words.next().is_some_and(|words| sender.send(words).is_ok()) {}
         });
         Ok(Self { input: child.stdin.take(), child, lines, log })
@@ -268,36 +243,23 @@ impl WorkerProcess {
         let mut at = None;
         let mut report = Report::default();
         loop {
-            let line = match self.lines.recv_timeout(CUT_MAX) {
-                Ok(line) => line,
+            match self.lines.recv_timeout(CUT_MAX) {
+                Ok(Said::At(place, cut)) => {
+                    *report.cuts.entry(cut.clone()).or_default() += 1;
+                    report.images += 1;
+                    at = Some((place, cut));
+                }
+                Ok(Said::Same(cut)) => *report.cuts.entry(cut).or_default() += 1,
+                Ok(Said::Bad(place, cut, text)) => {
+                    report.violations.push(Violation { place, cut, text })
+                }
+                Ok(Said::Done) => return Ok((report, None)),
                 Err(error) => {
                     let violation = self.death(at, error)?;
                     let place = violation.place;
                     report.violations.push(violation);
                     return Ok((report, Some(place)));
                 }
-            };
-            let mut words = line.splitn(4, ' ');
-            let word = words.next().unwrap_or_default();
-            let first = words.next().and_then(|word| word.parse::<u64>().ok());
-            let second = words.next().unwrap_or_default();
-            let rest = words.next();
-            match (word, first) {
-                // No member is started for a crash that leaves the same image as an earlier one.
-                ("at" | "same", Some(place)) => {
-                    *report.cuts.entry(second.to_owned()).or_default() += 1;
-                    if word == "at" {
-                        at = Some((place as usize, second.to_owned()));
-                        report.images += 1;
-                    }
-                }
-                ("bad", Some(place)) => report.violations.push(Violation {
-                    place: place as usize,
-                    cut: second.to_owned(),
-                    text: rest.unwrap_or_default().to_owned(),
-                }),
-                ("done", Some(_)) => return Ok((report, None)),
-                _ => return Err(format!("a worker says {line:?}")),
             }
         }
     }
@@ -353,6 +315,8 @@ pub fn keep(task: &Task, calls: &[Call], violation: &Violation, to: &Path) -> Re
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
 
     #[test]
@@ -363,8 +327,10 @@ mod tests {
         let mut child = command.spawn().expect("cat runs");
         let input = child.stdin.take();
         let (sender, lines) = channel();
-        for line in ["at 3 kill", "same 3 power-all", "at 4 kill"] {
-            sender.send(line.to_owned()).expect("the receiver exists");
+        for said in
+            [Said::At(3, "kill".into()), Said::Same("power-all".into()), Said::At(4, "kill".into())]
+        {
+            sender.send(said).expect("the receiver exists");
         }
         drop(sender);
         let mut worker = WorkerProcess { child, input, lines, log: PathBuf::new() };

@@ -9,6 +9,7 @@ use std::time::Instant;
 use clap::Parser;
 use kelson_sim::args::{Workers, keep_dir};
 use kelson_sim::calls::command as calls;
+use kelson_sim::calls::failed_call;
 use kelson_sim::cluster::command;
 use kelson_sim::cuts::{Choice, Only};
 use kelson_sim::enumerate::{self, Extent, Report, Violation};
@@ -55,12 +56,12 @@ struct CrashPoints {
     /// Power cuts at each call that keep some of the unsynced writes
     #[arg(long, default_value_t = 1)]
     subsets: u64,
-    #[arg(long, value_parser = ["kill", "power"])]
-    only: Option<String>,
+    #[arg(long, default_value = "all")]
+    only: Only,
+    #[arg(long, value_name = "CALL", default_value_t = 0)]
+    from: usize,
     #[arg(long, value_name = "CALL")]
-    from: Option<u64>,
-    #[arg(long, value_name = "CALL")]
-    to: Option<u64>,
+    to: Option<usize>,
     /// Only this cut, as a violation names it
     #[arg(long, value_name = "NAME")]
     cut: Option<String>,
@@ -76,8 +77,8 @@ struct CrashPoints {
 
 #[allow(unsafe_code, reason = "the variable of this process has no safe form")]
 fn main() -> ExitCode {
-    // Keeps sled from running the binary `sync`. That would also sync the files of other tests on
-    // this machine, which rely on unsynced data.
+    // Keeps sled from running the binary `sync`. That would hide missing syncs in Kelson, and also
+    // sync the files of other tests on this machine, which rely on unsynced data.
     // SAFETY: no other thread exists yet that could read the environment.
     unsafe { std::env::set_var("PATH", "/dev/null") };
     let command = Command::parse();
@@ -94,27 +95,29 @@ fn run_command(command: Command) -> Result<ExitCode, String> {
         Command::OldFiles { change, workers } => old_files(change, workers.count()),
         Command::Simulation(simulation) => command::run(simulation),
         Command::Child(words) => match (words[0].as_str(), &words[1..]) {
-            ("failed-call", words) => {
+            ("failed-call", [json]) => {
                 log_to_stderr();
-                calls::failed_call(words)
+                failed_call(task(json)?)
             }
-            ("old-file", words) => old_file(words),
-            ("member", words) => member(words),
-            ("cluster", words) => command::cluster(words),
-            ("worker", words) => work(words),
+            ("old-file", [json]) => old_file(task(json)?),
+            ("member", [json]) => member(task(json)?),
+            ("cluster", [json]) => command::cluster(task(json)?),
+            ("worker", [json]) => {
+                log_to_stderr();
+                worker::serve(task(json)?).map(|()| ExitCode::SUCCESS)
+            }
             (other, _) => Err(format!("there is no command {other:?}; --help lists them")),
         },
     }
 }
 
-/// Runs in the recorded process.
-fn member(words: &[String]) -> Result<ExitCode, String> {
-    let [dir, marks, from, seed, operations] = words else {
-        return Err("`member` takes five words".to_owned());
-    };
-    let number = |text: &String| text.parse::<u64>().map_err(|_| format!("{text:?} is no number"));
-    let scale = Scale { seed: number(seed)?, operations: number(operations)? as usize };
-    let code = run::run(Path::new(dir), Path::new(marks), scale, number(from)? as usize)?;
+fn task<T: serde::de::DeserializeOwned>(json: &str) -> Result<T, String> {
+    serde_json::from_str(json).map_err(|error| format!("{json} is no task: {error}"))
+}
+
+/// Runs in the recorded process, from the step `from` on.
+fn member((dir, marks, from, scale): (PathBuf, PathBuf, usize, Scale)) -> Result<ExitCode, String> {
+    let code = run::run(&dir, &marks, scale, from)?;
     // Exits without running destructors, so nothing is shut down cleanly after this point.
     std::process::exit(i32::from(code))
 }
@@ -124,61 +127,22 @@ fn log_to_stderr() {
     log.with_max_level(tracing::Level::WARN).init();
 }
 
-fn work(words: &[String]) -> Result<ExitCode, String> {
-    log_to_stderr();
-    worker::serve(Task::from_words(words)?)?;
-    Ok(ExitCode::SUCCESS)
-}
-
-/// The options of `crash-points`.
-struct Options {
-    scale: Scale,
-    choice: Choice,
-    from: Option<u64>,
-    to: Option<u64>,
-    trace: Option<PathBuf>,
-    workers: usize,
-    keep: PathBuf,
-}
-
-fn options(args: CrashPoints) -> Result<Options, String> {
-    let only = match args.only.as_deref() {
-        None => Only::All,
-        Some("kill") => Only::Kill,
-        Some(_) => Only::Power,
-    };
-    let options = Options {
-        scale: Scale { seed: args.seed, operations: args.operations },
-        choice: Choice { only, subsets: args.subsets, one: args.cut },
-        from: args.from,
-        to: args.to,
-        trace: args.trace,
-        workers: args.workers.count(),
-        keep: args.keep,
-    };
-    if options.choice.at(0, 0).is_empty() {
+fn crash_points(options: CrashPoints) -> Result<ExitCode, String> {
+    let scale = Scale { seed: options.seed, operations: options.operations };
+    let choice = Choice { only: options.only, subsets: options.subsets, one: options.cut.clone() };
+    if choice.at(0, 0).is_empty() {
         let known = "kill, kill-within, power-none, power-all, power-some-0 and so on";
         return Err(format!("--cut: there is no such cut; known are {known}"));
     }
-    Ok(options)
-}
-
-fn crash_points(args: CrashPoints) -> Result<ExitCode, String> {
-    let options = options(args)?;
     let binary = std::env::current_exe().map_err(|error| format!("find myself: {error}"))?;
     let begun = Instant::now();
     let calls = match &options.trace {
         Some(path) => trace::load(path)?,
-        None => enumerate::record(&binary, options.scale)?,
+        None => enumerate::record(&binary, scale)?,
     };
     let recorded = begun.elapsed().as_secs_f64();
     let home = tempfile::tempdir_in(image::fast_dir()).map_err(|error| error.to_string())?;
-    let task = Task {
-        home: home.path().to_owned(),
-        scale: options.scale,
-        choice: options.choice.clone(),
-        flaw: RecoveryFlaw::default(),
-    };
+    let task = Task { home: home.path().to_owned(), scale, choice, flaw: RecoveryFlaw::default() };
     enumerate::prepare(&task, &calls)?;
     let extent = extent(&options, &calls)?;
     let told = AtomicUsize::new(usize::MAX);
@@ -205,18 +169,18 @@ fn crash_points(args: CrashPoints) -> Result<ExitCode, String> {
     Ok(if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn extent(options: &Options, calls: &[Call]) -> Result<Extent, String> {
-    let all = Extent::all(calls, options.workers);
-    let from = options.from.map_or(all.places.0, |from| from as usize);
-    let to = options.to.map_or(all.places.1, |to| to as usize);
+fn extent(options: &CrashPoints, calls: &[Call]) -> Result<Extent, String> {
+    let all = Extent::all(calls, options.workers.count());
+    let from = options.from;
+    let to = options.to.unwrap_or(all.places.1);
     if from > to || to > all.places.1 {
         return Err(format!("--from {from} --to {to}: the run has {} calls", all.places.1));
     }
     Ok(Extent { places: (from, to), ..all })
 }
 
-fn print_calls(options: &Options, calls: &[Call], recorded: f64) {
-    let Scale { seed, operations } = options.scale;
+fn print_calls(options: &CrashPoints, calls: &[Call], recorded: f64) {
+    let CrashPoints { seed, operations, .. } = options;
     println!("seed {seed}, {operations} operations, recorded in {recorded:.1} s");
     for (kind, count) in enumerate::kinds(calls) {
         println!("{count:>8}  {kind}");
@@ -226,7 +190,7 @@ fn print_calls(options: &Options, calls: &[Call], recorded: f64) {
 
 /// Prints all violations, and saves what is needed to reproduce them.
 fn keep_violations(
-    options: &Options,
+    options: &CrashPoints,
     task: &Task,
     calls: &[Call],
     report: &Report,
@@ -252,14 +216,14 @@ fn keep_violations(
     Ok(())
 }
 
-fn print_violation(options: &Options, calls: &[Call], violation: &Violation, trace: &Path) {
+fn print_violation(options: &CrashPoints, calls: &[Call], violation: &Violation, trace: &Path) {
     let Violation { place, cut, text } = violation;
-    let Scale { seed, operations } = options.scale;
+    let CrashPoints { seed, operations, .. } = options;
     let call = |place: usize| calls.get(place).map_or("the end".to_owned(), Call::summary);
     println!("VIOLATION seed {seed} call {place} {cut}: {text}");
     let before = place.checked_sub(1).map_or("the beginning".to_owned(), call);
     println!("  between {before} and {}", call(*place));
-    let subsets = options.choice.subsets;
+    let subsets = options.subsets;
     println!(
         "  again: kelson-sim crash-points --trace {} --seed {seed} --operations {operations} \
          --subsets {subsets} --from {place} --to {place} --cut {cut}",

@@ -21,8 +21,7 @@ use kelson_raft::{Node, NodeConfig};
 use kelson_storage::{Options, Reader, StoreMaintenance};
 use parking_lot::Mutex;
 
-use crate::crew::{exit_code, share_out};
-use crate::enumerate::without_sync;
+use crate::crew::{child, exit_code, share_out};
 use crate::image::fast_dir;
 use crate::sys;
 
@@ -87,9 +86,7 @@ impl Life {
     }
 
     fn child(&self, what: &str, data: &Path) -> Command {
-        let mut command = Command::new(&self.binary);
-        command.args(["old-file", what]).arg(&self.home).arg(data);
-        without_sync(&mut command);
+        let mut command = child(&self.binary, "old-file", &(what, &self.home, data));
         sys::end_after(&mut command, LIFE_MAX);
         command
     }
@@ -336,16 +333,11 @@ pub fn old_files(one: Option<String>, workers: usize) -> Result<ExitCode, String
 }
 
 /// Runs in the child processes of `old-files`.
-pub fn old_file(words: &[String]) -> Result<ExitCode, String> {
-    let [what, home, data] = words else {
-        return Err("this is started by old-files only".to_owned());
-    };
-    let home = Path::new(home);
-    let data = Path::new(data);
+pub fn old_file((what, home, data): (String, PathBuf, PathBuf)) -> Result<ExitCode, String> {
     let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
     let done = match what.as_str() {
-        "live" => runtime.block_on(live(home, data)),
-        _ => runtime.block_on(start(home, data)),
+        "live" => runtime.block_on(live(&home, &data)),
+        _ => runtime.block_on(start(&home, &data)),
     };
     // Exits directly, because a member that failed to start may have left threads running.
     let Err(text) = done else { return Ok(ExitCode::SUCCESS) };

@@ -13,6 +13,7 @@ use kelson_api::etcdserverpb::{
     PutRequest, RequestOp, TxnRequest,
 };
 use kelson_random::Rng;
+use serde::{Deserialize, Serialize};
 
 use crate::model::{Model, State};
 
@@ -30,7 +31,7 @@ const FULL_PLAN: usize = 100;
 const BULK: usize = 150;
 
 /// The size and seed of a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scale {
     /// Seed for all random choices.
     pub seed: u64,

@@ -10,6 +10,7 @@ use kelson_api::etcdserverpb::{PutRequest, RangeRequest};
 use kelson_api::mvccpb::event::EventType;
 use kelson_storage::log::Log;
 use kelson_storage::{LogId, Reader};
+use serde::{Deserialize, Serialize};
 
 use crate::member::{Member, OPERATION, STRANGER, Scratch, set_aside, settled};
 use crate::model::Event;
@@ -30,7 +31,7 @@ pub struct Expected {
 }
 
 /// Breaks the recovery on purpose, to test that the simulation notices.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum RecoveryFlaw {
     /// Recovers correctly.
     #[default]

@@ -4,24 +4,20 @@
 //! directory.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, BufWriter, Write};
 use std::path::Path;
 
-/// First line of a trace file.
-const MAGIC: &str = "kelson storage trace 1";
-/// Longest accepted block of data in a trace file; a longer one means that the file is malformed.
-/// Unit: bytes.
-const BLOCK_MAX: usize = 1 << 30;
+use serde::{Deserialize, Serialize};
 
 /// One call that changed files or made data durable, or a mark.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
     /// A directory was made.
     MakeDir(String),
     /// A new file was created. The number identifies the file from now on, even after a rename.
     Create(String, u32),
     /// Bytes were written at an offset.
-    Write(u32, u64, Vec<u8>),
+    Write(u32, u64, #[serde(with = "serde_bytes")] Vec<u8>),
     /// The length of a file was set: it was truncated, or extended with zeros.
     SetLen(u32, u64),
     /// A hole was punched: offset and length.
@@ -88,121 +84,13 @@ impl Call {
 /// Writes a trace to a file.
 pub fn save(path: &Path, calls: &[Call]) -> io::Result<()> {
     let mut out = BufWriter::new(File::create(path)?);
-    writeln!(out, "{MAGIC}")?;
-    for call in calls {
-        save_call(&mut out, call)?;
-    }
+    ciborium::into_writer(calls, &mut out).map_err(io::Error::other)?;
     out.flush()
-}
-
-fn save_call(out: &mut impl Write, call: &Call) -> io::Result<()> {
-    match call {
-        Call::MakeDir(path) => block(out, "mkdir", path.as_bytes()),
-        Call::Create(path, file) => block(out, &format!("create {file}"), path.as_bytes()),
-        Call::Write(file, offset, bytes) => block(out, &format!("write {file} {offset}"), bytes),
-        Call::SetLen(file, len) => block(out, &format!("length {file} {len}"), &[]),
-        Call::Punch(file, offset, len) => block(out, &format!("punch {file} {offset} {len}"), &[]),
-        Call::Sync(file) => block(out, &format!("sync {file}"), &[]),
-        Call::SyncRange(file) => block(out, &format!("range {file}"), &[]),
-        Call::SyncDir(path) => block(out, "syncdir", path.as_bytes()),
-        Call::SyncAll => block(out, "syncall", &[]),
-        Call::Rename(from, to) => block(
-            out,
-            &format!("rename {}", from.len()),
-            [from.as_bytes(), to.as_bytes()].concat().as_slice(),
-        ),
-        Call::Unlink(path) => block(out, "unlink", path.as_bytes()),
-        Call::RemoveDir(path) => block(out, "rmdir", path.as_bytes()),
-        Call::Mark(text) => block(out, "mark", text.as_bytes()),
-    }
-}
-
-/// Writes a header line, whose last word is the number of bytes, and then the bytes.
-fn block(out: &mut impl Write, words: &str, bytes: &[u8]) -> io::Result<()> {
-    writeln!(out, "{words} {}", bytes.len())?;
-    out.write_all(bytes)
 }
 
 /// Reads a trace from a file.
 pub fn load(path: &Path) -> Result<Vec<Call>, String> {
-    let failed = |error: io::Error| format!("cannot read the trace {}: {error}", path.display());
-    let mut input = BufReader::new(File::open(path).map_err(failed)?);
-    let mut line = String::new();
-    input.read_line(&mut line).map_err(failed)?;
-    if line.trim_end() != MAGIC {
-        return Err(format!("{} is no storage trace of this version", path.display()));
-    }
-    let mut calls = Vec::new();
-    loop {
-        line.clear();
-        if input.read_line(&mut line).map_err(failed)? == 0 {
-            return Ok(calls);
-        }
-        let malformed = || format!("{}: call {} is malformed", path.display(), calls.len());
-        let words: Vec<&str> = line.trim_end().split(' ').collect();
-        let len = words.last().and_then(|word| word.parse().ok()).filter(|len| *len <= BLOCK_MAX);
-        let mut bytes = vec![0; len.ok_or_else(malformed)?];
-        input.read_exact(&mut bytes).map_err(failed)?;
-        let call = parse(&words[..words.len() - 1], bytes).ok_or_else(malformed)?;
-        calls.push(call);
-    }
-}
-
-fn parse(words: &[&str], bytes: Vec<u8>) -> Option<Call> {
-    let number = |at: usize| words.get(at)?.parse::<u64>().ok();
-    let file = || u32::try_from(number(1)?).ok();
-    let text = |bytes: Vec<u8>| String::from_utf8(bytes).ok();
-    Some(match *words.first()? {
-        "mkdir" => Call::MakeDir(text(bytes)?),
-        "create" => Call::Create(text(bytes)?, file()?),
-        "write" => Call::Write(file()?, number(2)?, bytes),
-        "length" => Call::SetLen(file()?, number(2)?),
-        "punch" => Call::Punch(file()?, number(2)?, number(3)?),
-        "sync" => Call::Sync(file()?),
-        "range" => Call::SyncRange(file()?),
-        "syncdir" => Call::SyncDir(text(bytes)?),
-        "syncall" => Call::SyncAll,
-        "rename" => {
-            let both = text(bytes)?;
-            let (from, to) = both.split_at_checked(usize::try_from(number(1)?).ok()?)?;
-            Call::Rename(from.to_owned(), to.to_owned())
-        }
-        "unlink" => Call::Unlink(text(bytes)?),
-        "rmdir" => Call::RemoveDir(text(bytes)?),
-        "mark" => Call::Mark(text(bytes)?),
-        _ => return None,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_trace_comes_back_as_it_was() {
-        let calls = vec![
-            Call::MakeDir("member".into()),
-            Call::Create("member/a b".into(), 7),
-            Call::Write(7, 4096, b"bytes\nwith a line".to_vec()),
-            Call::SetLen(7, 3),
-            Call::Punch(7, 1, 2),
-            Call::Sync(7),
-            Call::SyncRange(7),
-            Call::SyncDir("member".into()),
-            Call::SyncDir(String::new()),
-            Call::SyncAll,
-            Call::Rename("member/a b".into(), "member/c".into()),
-            Call::Unlink("member/c".into()),
-            Call::RemoveDir("member".into()),
-            Call::Mark("told 3".into()),
-        ];
-        let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join("trace");
-        save(&path, &calls).expect("writes");
-        assert_eq!(load(&path).expect("reads"), calls);
-        std::fs::write(&path, "something else\n").expect("writes");
-        assert!(load(&path).is_err());
-        std::fs::write(&path, format!("{MAGIC}\nwrite 1 0\n")).expect("writes");
-        assert!(load(&path).expect_err("half a call").contains("call 0"));
-    }
+    let read = |file| ciborium::from_reader(BufReader::new(file)).map_err(io::Error::other);
+    let calls = File::open(path).and_then(read);
+    calls.map_err(|error| format!("cannot read the trace {}: {error}", path.display()))
 }

@@ -7,29 +7,35 @@ use std::collections::VecDeque;
 use std::io::{BufRead, Write};
 use std::path::{Path, PathBuf};
 
+use serde::{Deserialize, Serialize};
+
 use crate::cuts::Choice;
 use crate::disk::{Disk, Image, ImageKey};
 use crate::plan::{Plan, Scale};
 use crate::promise::{Found, Promise};
-use crate::recover::{Expected, RecoveryFlaw, recover};
+use crate::recover::{Expected, RecoveryFlaw, hashes, recover};
 use crate::trace::{self, Call};
 
 /// Number of recent results to keep. Different crashes often leave the same image, which then needs
 /// no second check.
 const KEPT_RESULTS: usize = 16;
 
-/// Prefix of each line that a worker reports. It distinguishes these lines from what sled prints to
-/// standard output, for example about a file that is too short.
-const SAYS: &str = "> ";
-
-/// Strips the prefix from a line of a worker's output. Returns `None` if the worker did not write
-/// the line.
-pub(crate) fn said(line: &str) -> Option<&str> {
-    line.strip_prefix(SAYS)
+/// What a worker reports, each as a line of JSON. Other lines are those of sled, for example about a
+/// file that is too short. The numbers are positions, and the first text names a crash.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Said {
+    /// A member starts after this crash.
+    At(usize, String),
+    /// This crash leaves the same image as an earlier one, so no member starts.
+    Same(String),
+    /// This crash has broken this promise.
+    Bad(usize, String, String),
+    /// The range is complete.
+    Done,
 }
 
 /// The arguments of a worker.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Task {
     /// The directory that contains the files `trace` and `hashes`.
     pub home: PathBuf,
@@ -41,41 +47,10 @@ pub struct Task {
     pub flaw: RecoveryFlaw,
 }
 
-impl Task {
-    /// Formats the task as command-line arguments.
-    pub fn to_words(&self) -> Vec<String> {
-        let mut words = vec![
-            self.home.display().to_string(),
-            self.scale.seed.to_string(),
-            self.scale.operations.to_string(),
-            format!("{:?}", self.flaw),
-        ];
-        words.extend(self.choice.to_words());
-        words
-    }
-
-    /// Parses the output of [`Task::to_words`].
-    pub fn from_words(words: &[String]) -> Result<Self, String> {
-        let [home, seed, operations, flaw, choice @ ..] = words else {
-            return Err("a worker is started by crash-points only".to_owned());
-        };
-        let malformed = |word: &str| format!("{word:?} is no number");
-        let seed = seed.parse().map_err(|_| malformed(seed))?;
-        let operations = operations.parse().map_err(|_| malformed(operations))?;
-        let kinds = [RecoveryFlaw::None, RecoveryFlaw::SkipReplay, RecoveryFlaw::Die];
-        let flaw = kinds.into_iter().find(|kind| format!("{kind:?}") == *flaw);
-        Ok(Self {
-            home: home.into(),
-            scale: Scale { seed, operations },
-            choice: Choice::from_words(choice)?,
-            flaw: flaw.ok_or("an unknown kind of flaw")?,
-        })
-    }
-
-    /// Loads the trace.
-    pub fn trace(&self) -> Result<Vec<Call>, String> {
-        trace::load(&self.home.join("trace"))
-    }
+/// Computes the hashes of a plan once, for all child processes.
+pub(crate) fn write_hashes(path: &Path, plan: &Plan) -> Result<(), String> {
+    let lines: String = hashes(plan)?.iter().map(|hash| format!("{hash}\n")).collect();
+    std::fs::write(path, lines).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Reads the hashes that the parent process has computed.
@@ -136,7 +111,7 @@ pub fn serve(task: Task) -> Result<(), String> {
     let expected =
         Expected { plan: Plan::new(task.scale), hashes: read_hashes(&task.home.join("hashes"))? };
     let scratch = tempfile::tempdir_in(&task.home).map_err(|error| error.to_string())?;
-    let calls = task.trace()?;
+    let calls = trace::load(&task.home.join("trace"))?;
     let place = CrashPoint::start();
     let results = VecDeque::new();
     let mut worker = Worker { task, calls, expected, place, scratch, images: 0, results };
@@ -150,9 +125,10 @@ pub fn serve(task: Task) -> Result<(), String> {
 }
 
 /// Reports a line to the parent process.
-fn say(text: &str) -> Result<(), String> {
+fn say(said: &Said) -> Result<(), String> {
+    let text = serde_json::to_string(said).expect("plain data");
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{SAYS}{text}").and_then(|()| out.flush()).map_err(|error| error.to_string())
+    writeln!(out, "{text}").and_then(|()| out.flush()).map_err(|error| error.to_string())
 }
 
 impl Worker {
@@ -167,11 +143,11 @@ impl Worker {
                 let found = self.found(place, &name, &image)?;
                 let verdict = found.and_then(|found| self.place.promise.check(&found));
                 if let Err(text) = verdict {
-                    say(&format!("bad {place} {name} {}", text.replace('\n', " ")))?;
+                    say(&Said::Bad(place, name, text.replace('\n', " ")))?;
                 }
             }
         }
-        say(&format!("done {to}"))
+        say(&Said::Done)
     }
 
     /// Starts a member on an image and returns what it found. For a recently seen image it returns
@@ -179,10 +155,10 @@ impl Worker {
     fn found(&mut self, place: usize, name: &str, image: &Image) -> Result<Verdict, String> {
         let known = self.results.iter().find(|(key, _)| image.key.as_ref() == Some(key));
         if let Some((_, found)) = known {
-            say(&format!("same {place} {name}"))?;
+            say(&Said::Same(name.to_owned()))?;
             return Ok(found.clone());
         }
-        say(&format!("at {place} {name}"))?;
+        say(&Said::At(place, name.to_owned()))?;
         self.images += 1;
         let root = self.scratch.path().join(self.images.to_string());
         image.write(&root).map_err(|error| format!("make an image: {error}"))?;
@@ -194,16 +170,5 @@ impl Worker {
             self.results.truncate(KEPT_RESULTS);
         }
         Ok(found)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_the_engine_prints_is_no_word_of_a_worker() {
-        assert_eq!(said("failed to read 128 bytes at offset 0 from file with len 0"), None);
-        assert_eq!(said("> done 7"), Some("done 7"));
     }
 }

@@ -1,15 +1,14 @@
-//! The command `failed-calls`, and `failed-call`, which runs in its child processes.
+//! The command `failed-calls`.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::check::check;
 use super::choice::{Choice, Extent, failures};
-use super::course::{BASES, Home, PHASES, Phase, pass, plan, prepare};
+use super::course::{PHASES, Phase};
 use super::names::without_numbers;
 use super::trial::{Bench, Failure, Outcome, Tried, Wrong};
 use crate::args::{Workers, keep_dir};
@@ -17,8 +16,6 @@ use crate::crew::exit_code;
 use crate::image::fast_dir;
 use crate::old_files::copy;
 use crate::plan::Scale;
-use crate::recover::{Expected, hashes};
-use crate::worker::read_hashes;
 
 /// The command line of `failed-calls`.
 #[derive(clap::Args)]
@@ -42,8 +39,8 @@ pub struct Args {
     #[arg(long)]
     to: Option<usize>,
     /// Only this failure, as a violation names it
-    #[arg(long, value_name = "NAME")]
-    failure: Option<String>,
+    #[arg(long, value_name = "NAME", value_parser = Failure::parse)]
+    failure: Option<Failure>,
     #[command(flatten)]
     workers: Workers,
     /// Where the files of a violation are kept
@@ -51,52 +48,28 @@ pub struct Args {
     keep: PathBuf,
 }
 
-/// The options of `failed-calls`.
-struct Options {
-    scale: Scale,
-    phases: Vec<Phase>,
-    choice: Choice,
-    one: Option<Failure>,
-    from: usize,
-    to: usize,
-    workers: usize,
-    keep: PathBuf,
-}
-
-fn options(args: Args) -> Result<Options, String> {
-    let extent = if args.all { Extent::All } else { Extent::Some };
-    Ok(Options {
-        scale: Scale { seed: args.seed, operations: args.operations },
-        phases: if args.only.is_empty() { PHASES.to_vec() } else { args.only },
-        choice: Choice { extent, call: args.call },
-        one: args.failure.as_deref().map(Failure::parse).transpose()?,
-        from: args.from,
-        to: args.to.unwrap_or(usize::MAX),
-        workers: args.workers.count(),
-        keep: args.keep,
-    })
-}
-
 /// Tries all chosen failures, one per run of a member, and prints what went wrong.
-pub fn failed_calls(args: Args) -> Result<ExitCode, String> {
-    let options = options(args)?;
+pub fn failed_calls(options: Args) -> Result<ExitCode, String> {
+    let scale = Scale { seed: options.seed, operations: options.operations };
+    let phases = if options.only.is_empty() { &PHASES[..] } else { &options.only };
+    let extent = if options.all { Extent::All } else { Extent::Some };
+    let choice = Choice { extent, call: options.call.clone() };
     let binary = std::env::current_exe().map_err(|error| format!("find myself: {error}"))?;
     let home = tempfile::tempdir_in(fast_dir()).map_err(|error| error.to_string())?;
     let begun = Instant::now();
-    let bench = Bench::new(&binary, &home.path().join("bases"), options.scale)?;
-    let wanted = match &options.one {
+    let bench = Bench::new(&binary, &home.path().join("bases"), scale)?;
+    let wanted = match &options.failure {
         Some(one) => vec![one.clone()],
-        None => failures(&bench.all_calls(&options.phases)?, &options.choice),
+        None => failures(&bench.all_calls(phases)?, &choice),
     };
-    let wanted: Vec<(usize, Failure)> = (1..).zip(wanted).collect();
-    let is_wanted = |(number, _): &(usize, Failure)| (options.from..=options.to).contains(number);
-    let wanted: Vec<_> = wanted.into_iter().filter(is_wanted).collect();
+    let numbers = options.from..=options.to.unwrap_or(usize::MAX);
+    let wanted = Vec::from_iter((1..).zip(wanted).filter(|(number, _)| numbers.contains(number)));
     if wanted.is_empty() {
         return Err("no call was made to fail: there is none like that".to_owned());
     }
     println!("{} failures, prepared in {:.1} s", wanted.len(), begun.elapsed().as_secs_f64());
     let tally = Mutex::new(Tally::default());
-    let done = bench.try_all(&wanted, options.workers, &|tried| {
+    let done = bench.try_all(&wanted, options.workers.count(), &|tried| {
         let Tried { number, failure, verdict, .. } = tried;
         let mut tally = tally.lock();
         *tally.outcomes.entry((failure.phase, verdict.outcome)).or_default() += 1;
@@ -152,7 +125,7 @@ fn print_tally(tally: &Tally) {
 }
 
 /// Saves the files that a failure left, and the output of the member.
-fn keep(options: &Options, tried: Tried<'_>) -> Result<(), String> {
+fn keep(options: &Args, tried: Tried<'_>) -> Result<(), String> {
     let Tried { failure, verdict, left, .. } = tried;
     let io = |error: std::io::Error| format!("keep what was found: {error}");
     let dir = options.keep.join(failure.to_string().replace('/', "_"));
@@ -161,39 +134,10 @@ fn keep(options: &Options, tried: Tried<'_>) -> Result<(), String> {
     }
     copy(left, &dir).map_err(io)?;
     std::fs::write(dir.join("said"), &verdict.said).map_err(io)?;
-    let Scale { seed, operations } = options.scale;
+    let Args { seed, operations, .. } = options;
     println!(
         "  again: kelson-sim failed-calls --seed {seed} --operations {operations} --failure '{failure}'"
     );
     println!("  files and words: {}", dir.display());
     Ok(())
-}
-
-/// Runs in a child process. The arguments are the task, the name of a prepared directory or phase,
-/// the directory, the file with the expected hashes, the seed and the number of operations.
-pub fn failed_call(words: &[String]) -> Result<ExitCode, String> {
-    let [what, name, dir, hashed, seed, operations] = words else {
-        return Err("this is started by failed-calls only".to_owned());
-    };
-    let number = |text: &String| text.parse::<u64>().map_err(|_| format!("{text:?} is no number"));
-    let scale = Scale { seed: number(seed)?, operations: number(operations)? as usize };
-    let home = Home(Path::new(dir));
-    let hashed = Path::new(hashed);
-    let plan = plan(scale);
-    if what == "hash" {
-        let lines: String = hashes(&plan)?.iter().map(|hash| format!("{hash}\n")).collect();
-        let written = std::fs::write(hashed, lines);
-        return written.map(|()| ExitCode::SUCCESS).map_err(|error| format!("hash: {error}"));
-    }
-    let expected = Expected { plan, hashes: read_hashes(hashed)? };
-    let code = match what.as_str() {
-        "prepare" => {
-            let base = BASES.into_iter().find(|base| format!("{base:?}") == *name);
-            prepare(base.ok_or("there is no such base")?, &home, scale, expected)?
-        }
-        "pass" => pass(Phase::of(name)?, &home, scale, expected).map(|()| 0)?,
-        "check" => check(Phase::of(name)?, &home, &expected).map(|()| 0)?,
-        other => return Err(format!("there is no {other:?} to do")),
-    };
-    Ok(ExitCode::from(code))
 }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use kelson_etcd_files::SnapshotFile;
 use kelson_member::{Restore, restore};
 use kelson_storage::{ReceivedState, StateSender, StoreMaintenance};
+use serde::{Deserialize, Serialize};
 
 use super::inject::{BEGIN, END};
 use crate::member::{Member, settled};
@@ -37,7 +38,7 @@ const LAST_WORDS: Duration = Duration::from_millis(500);
 pub(super) const ALONE: (&str, &str) = ("m", "http://127.0.0.1:2380");
 
 /// A phase in the life of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Phase {
     /// The first start, in a directory that does not exist yet.
     FirstStart,
@@ -65,7 +66,7 @@ pub enum Phase {
 }
 
 /// A prepared directory on which phases begin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Base {
     Empty,
     Whole,

@@ -22,4 +22,4 @@ mod trial;
 pub use choice::{Choice, Extent, failures};
 pub use course::{PHASES, Phase};
 pub use inject::{Aim, Site};
-pub use trial::{Bench, Failure, Outcome, Tried, Verdict, Wrong};
+pub use trial::{Bench, Failure, Outcome, Task, Tried, Verdict, Wrong, failed_call};

@@ -7,17 +7,20 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 
-use super::check::check_files;
-use super::course::{BASES, Base, Home, Phase};
+use serde::{Deserialize, Serialize};
+
+use super::check::{check, check_files};
+use super::course::{BASES, Base, Home, Phase, pass, plan, prepare};
 use super::inject::{self, Aim, Seen, Site};
-use crate::crew::share_out;
-use crate::enumerate::without_sync;
+use crate::crew::{child, share_out};
 use crate::old_files::copy;
 use crate::plan::Scale;
+use crate::recover::Expected;
 use crate::run::DIED;
 use crate::sys::{self, Stop};
+use crate::worker::{read_hashes, write_hashes};
 
 /// Longest run time of a child process. It is longer than the timeouts of the member itself, which
 /// are one minute. Unit: seconds.
@@ -101,6 +104,39 @@ pub struct Tried<'a> {
     pub left: &'a Path,
 }
 
+/// What a child process does in its directory.
+#[derive(Serialize, Deserialize)]
+enum Job {
+    /// Writes the expected hashes.
+    Hash,
+    Prepare(Base),
+    Pass(Phase),
+    Check(Phase),
+}
+
+/// The task of a child process.
+#[derive(Serialize, Deserialize)]
+pub struct Task {
+    job: Job,
+    dir: PathBuf,
+    /// The file with the expected hashes.
+    hashed: PathBuf,
+    scale: Scale,
+}
+
+/// Runs in a child process.
+pub fn failed_call(Task { job, dir, hashed, scale }: Task) -> Result<ExitCode, String> {
+    let home = Home(&dir);
+    let expected = || read_hashes(&hashed).map(|hashes| Expected { plan: plan(scale), hashes });
+    let code = match job {
+        Job::Hash => write_hashes(&hashed, &plan(scale)).map(|()| 0),
+        Job::Prepare(base) => prepare(base, &home, scale, expected()?),
+        Job::Pass(phase) => pass(phase, &home, scale, expected()?).map(|()| 0),
+        Job::Check(phase) => check(phase, &home, &expected()?).map(|()| 0),
+    };
+    code.map(ExitCode::from)
+}
+
 /// Holds the prepared directories and runs child processes on copies of them.
 pub struct Bench {
     binary: PathBuf,
@@ -113,7 +149,7 @@ impl Bench {
     pub fn new(binary: &Path, home: &Path, scale: Scale) -> Result<Self, String> {
         fs::create_dir_all(home).map_err(|error| format!("{}: {error}", home.display()))?;
         let bench = Self { binary: binary.to_owned(), home: home.to_owned(), scale };
-        let hashed = bench.child("hash", "-", home).output();
+        let hashed = bench.child(Job::Hash, home).output();
         let hashed = hashed.map_err(|error| error.to_string())?;
         if !hashed.status.success() {
             return Err(format!("hash: {}", String::from_utf8_lossy(&hashed.stderr)));
@@ -138,7 +174,7 @@ impl Bench {
     }
 
     fn prepare(&self, base: Base, dir: &Path) -> Result<(), String> {
-        let output = self.child("prepare", &format!("{base:?}"), dir).output();
+        let output = self.child(Job::Prepare(base), dir).output();
         let output = output.map_err(|error| error.to_string())?;
         let code = output.status.code();
         if code != Some(0) && code != Some(i32::from(DIED)) {
@@ -152,11 +188,10 @@ impl Bench {
         Ok(())
     }
 
-    fn child(&self, what: &str, name: &str, dir: &Path) -> Command {
-        let mut command = Command::new(&self.binary);
-        command.arg("failed-call").args([what, name]).arg(dir).arg(self.home.join("hashes"));
-        command.args([self.scale.seed.to_string(), self.scale.operations.to_string()]);
-        without_sync(&mut command);
+    fn child(&self, job: Job, dir: &Path) -> Command {
+        let task =
+            Task { job, dir: dir.into(), hashed: self.home.join("hashes"), scale: self.scale };
+        let mut command = child(&self.binary, "failed-call", &task);
         sys::end_after(&mut command, LIFE_MAX);
         command
     }
@@ -203,7 +238,7 @@ impl Bench {
     fn pass(&self, phase: Phase, dir: &Path, aim: Option<&Aim>) -> Result<(Seen, String), String> {
         let log = dir.join(format!("{}.log", phase.name()));
         let errors = File::create(&log).map_err(|error| error.to_string())?;
-        let mut command = self.child("pass", phase.name(), dir);
+        let mut command = self.child(Job::Pass(phase), dir);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
         let home = Home(dir);
         let seen = inject::run(&mut command, &home.disk(), &home.marks(), aim)?;
@@ -250,7 +285,7 @@ impl Bench {
     }
 
     fn check(&self, phase: Phase, dir: &Path) -> Result<(), String> {
-        let output = self.child("check", phase.name(), dir).output();
+        let output = self.child(Job::Check(phase), dir).output();
         let output = output.map_err(|error| format!("start the check: {error}"))?;
         let said = String::from_utf8_lossy(&output.stderr);
         let last = said.lines().last().unwrap_or_default();

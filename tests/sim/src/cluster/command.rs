@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
+use clap::ValueEnum;
 use parking_lot::Mutex;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
@@ -18,7 +19,7 @@ use super::endings::Endings;
 use super::walk::{self, table};
 use super::{Flaw, Report, Run, Slow, TIME_FILE, links, panics, simulate};
 use crate::args::{Workers, keep_dir};
-use crate::crew::{exit_code, share_out};
+use crate::crew::{child, exit_code, share_out};
 use crate::image::fast_dir;
 
 /// Longest real time without progress of the simulated time. On a busy machine a seed may take many
@@ -106,13 +107,13 @@ pub struct Args {
     #[arg(long, value_name = "A..B", value_parser = range)]
     seeds: Option<std::ops::Range<u64>>,
     /// Leave these steps of the schedule out
-    #[arg(long, value_name = "STEP,...")]
-    without: Option<String>,
+    #[arg(long, value_name = "STEP,...", value_delimiter = ',')]
+    without: Vec<usize>,
     /// Look for the fewest steps that break the same rule
     #[arg(long)]
     shrink: bool,
-    /// Plant an error: no-sync, early-ack, local-reads or panic
-    #[arg(long, value_name = "NAME", value_parser = flaw)]
+    /// Plant an error
+    #[arg(long, value_name = "NAME")]
     flaw: Option<Flaw>,
     /// Keep what was seen of one seed
     #[arg(long, value_name = "FILE")]
@@ -169,9 +170,8 @@ fn options(simulation: Simulation) -> Result<Options, String> {
     if args.trace.is_some() && seeds.end - seeds.start > 1 {
         return Err("--trace keeps what was seen of one seed: choose it with --seed".into());
     }
-    let without = numbers(&args.without.unwrap_or_default())?;
     Ok(Options {
-        run: Run { seed: seeds.start, without, flaw: args.flaw, ..run },
+        run: Run { seed: seeds.start, without: args.without, flaw: args.flaw, ..run },
         seeds,
         workers: args.workers.count(),
         keep: args.keep,
@@ -179,11 +179,6 @@ fn options(simulation: Simulation) -> Result<Options, String> {
         log: args.log,
         is_to_shrink: args.shrink,
     })
-}
-
-fn flaw(name: &str) -> Result<Flaw, String> {
-    let known = || Flaw::ALL.map(|(name, _)| name).join(", ");
-    Flaw::from_name(name).ok_or_else(|| format!("known are {}", known()))
 }
 
 /// Parses a list of transition names.
@@ -194,14 +189,7 @@ fn path(text: &str) -> Result<walk::Path, String> {
             format!("--path {name:?}: known are {}", known.join(", "))
         })
     };
-    text.split(',').filter(|word| !word.is_empty() && *word != "-").map(named).collect()
-}
-
-fn slow(text: &str) -> Result<Slow, String> {
-    let numbers = text.split_once(',');
-    let numbers = numbers.and_then(|(trip, sync)| Some((trip.parse().ok()?, sync.parse().ok()?)));
-    let (round_trip, sync) = numbers.ok_or_else(|| format!("{text:?} is no slowness"))?;
-    Ok(Slow { round_trip, sync })
+    text.split(',').filter(|word| !word.is_empty()).map(named).collect()
 }
 
 fn range(text: &str) -> Result<std::ops::Range<u64>, String> {
@@ -213,16 +201,6 @@ fn range(text: &str) -> Result<std::ops::Range<u64>, String> {
         return Err(format!("--seeds {text:?}: no seed lies in it, since B itself does not"));
     }
     Ok(seeds)
-}
-
-fn numbers(text: &str) -> Result<Vec<usize>, String> {
-    let number = |word: &str| word.parse().map_err(|_| format!("{word:?} is no number"));
-    text.split(',').filter(|word| !word.is_empty() && *word != "-").map(number).collect()
-}
-
-fn list(numbers: &[usize]) -> String {
-    let words: Vec<String> = numbers.iter().map(ToString::to_string).collect();
-    if words.is_empty() { "-".to_owned() } else { words.join(",") }
 }
 
 /// Runs a simulation for each of its seeds.
@@ -313,10 +291,11 @@ fn again(run: &Run) -> String {
         Some(path) => format!("kelson-sim walk --seed {seed} --path {}", names(path)),
     };
     if !run.without.is_empty() {
-        text += &format!(" --without {}", list(&run.without));
+        let steps = Vec::from_iter(run.without.iter().map(usize::to_string));
+        text += &format!(" --without {}", steps.join(","));
     }
-    if let Some(flaw) = run.flaw {
-        text += &format!(" --flaw {}", flaw.name());
+    if let Some(flaw) = run.flaw.and_then(|flaw| flaw.to_possible_value()) {
+        text += &format!(" --flaw {}", flaw.get_name());
     }
     text
 }
@@ -393,23 +372,8 @@ fn in_a_process(
 ) -> Result<Report, String> {
     let io = |error: std::io::Error| format!("run seed {}: {error}", run.seed);
     let home = tempfile::tempdir_in(fast_dir()).map_err(io)?;
-    let own_trace = home.path().join("trace");
     let errors = home.path().join("errors");
-    let mut child = Command::new(binary)
-        .arg("cluster")
-        .args([run.seed, run.members as u64, run.seconds].map(|number| number.to_string()))
-        .arg(match &run.walk {
-            Some(path) => format!("walk,{}", names(path)),
-            None => match run.links {
-                Some(Slow { round_trip, sync }) => format!("links,{round_trip},{sync}"),
-                None if run.is_mixed => "mixed".to_owned(),
-                None => "-".to_owned(),
-            },
-        })
-        .arg(list(&run.without))
-        .arg(run.flaw.map_or("-", Flaw::name))
-        .arg(home.path())
-        .env("KELSON_SIM_LOG", log)
+    let mut child = child(binary, "cluster", &(run, home.path(), log))
         .env("RUST_BACKTRACE", "1")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -434,10 +398,10 @@ fn in_a_process(
         }
         std::thread::sleep(Duration::from_millis(5));
     };
-    let reported = fs::read_to_string(home.path().join("report"));
+    let reported = fs::read(home.path().join("report")).unwrap_or_default();
+    let reported = serde_json::from_slice::<Report>(&reported);
     let has_reported = reported.is_ok();
-    let mut report = parse(&reported.unwrap_or_default());
-    report.trace = fs::read_to_string(&own_trace).unwrap_or_default();
+    let mut report = reported.unwrap_or_default();
     let said = fs::read_to_string(&errors).unwrap_or_default();
     if ended.and_then(|status| status.code()) == Some(NOT_TESTED) {
         let last = said.lines().last().unwrap_or_default();
@@ -469,81 +433,25 @@ fn in_a_process(
 /// Runs one seed in the child process, and exits.
 ///
 /// # Errors
-/// The arguments are invalid, or the report could not be written.
-pub fn cluster(words: &[String]) -> Result<ExitCode, String> {
-    let [seed, members, seconds, walked, without, flaw, home] = words else {
-        return Err("a cluster takes seven words".to_owned());
-    };
-    let number = |text: &String| text.parse::<u64>().map_err(|_| format!("{text:?} is no number"));
-    let run = Run {
-        seed: number(seed)?,
-        members: number(members)? as usize,
-        seconds: number(seconds)?,
-        walk: walked.strip_prefix("walk,").map(path).transpose()?,
-        links: walked.strip_prefix("links,").map(slow).transpose()?,
-        is_mixed: walked == "mixed",
-        without: numbers(without)?,
-        flaw: Flaw::from_name(flaw),
-    };
-    let log = std::env::var("KELSON_SIM_LOG").unwrap_or_else(|_| LOG.to_owned());
+/// The filter for the log is invalid, or the report could not be written.
+pub fn cluster((run, home, log): (Run, PathBuf, String)) -> Result<ExitCode, String> {
     let shown = tracing_subscriber::fmt::layer()
         .with_ansi(false)
         .with_writer(std::io::stderr)
         .with_filter(log.parse::<Targets>().map_err(|error| format!("--log {log}: {error}"))?);
     let endings = run.walk.is_some().then(|| Endings.with_filter(LevelFilter::ERROR));
     tracing_subscriber::registry().with(shown).with(endings).init();
-    let home = Path::new(home);
     panics::watch();
-    let mut report = simulate(&run, home).unwrap_or_else(|text| Report {
+    let mut report = simulate(&run, &home).unwrap_or_else(|text| Report {
         violation: Some(panics::first().unwrap_or(text)),
         ..Report::default()
     });
     // A panic after the last check of the driver.
     report.violation = report.violation.or_else(panics::first);
-    let io = |error: std::io::Error| format!("write the report: {error}");
-    fs::write(home.join("trace"), &report.trace).map_err(io)?;
-    fs::write(home.join("report"), text_of(&report)).map_err(io)?;
+    let json = serde_json::to_vec(&report).expect("a report is plain data");
+    fs::write(home.join("report"), json).map_err(|error| format!("write the report: {error}"))?;
     // Members may still be running; their threads end with the process.
     std::process::exit(0)
-}
-
-fn text_of(report: &Report) -> String {
-    let mut text = format!(
-        "operations {}\nunknown {}\nreads {}\nsimulated {}\n",
-        report.operations, report.unknown, report.reads, report.simulated
-    );
-    for (kind, count) in &report.counts {
-        text += &format!("fault {kind} {count}\n");
-    }
-    for line in &report.lines {
-        text += &format!("line {line}\n");
-    }
-    if let Some(violation) = &report.violation {
-        text += &format!("violation {}\n", violation.replace('\n', " "));
-    }
-    text
-}
-
-fn parse(text: &str) -> Report {
-    let mut report = Report::default();
-    for line in text.lines() {
-        let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
-        let number = || rest.parse().unwrap_or(0);
-        match word {
-            "operations" => report.operations = number(),
-            "unknown" => report.unknown = number(),
-            "reads" => report.reads = number(),
-            "simulated" => report.simulated = number(),
-            "line" => report.lines.push(rest.to_owned()),
-            "violation" => report.violation = Some(rest.to_owned()),
-            "fault" => {
-                let (kind, count) = rest.split_once(' ').unwrap_or((rest, "0"));
-                report.counts.insert(kind.to_owned(), count.parse().unwrap_or(0));
-            }
-            _ => {}
-        }
-    }
-    report
 }
 
 #[cfg(test)]

@@ -32,6 +32,8 @@ mod world;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
+
 use self::schedule::Step;
 use self::walk::Plan;
 
@@ -39,7 +41,7 @@ use self::walk::Plan;
 const TIME_FILE: &str = "time";
 
 /// A deliberate error, to test that the simulation finds it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 pub enum Flaw {
     /// Syncs of the log do nothing.
     NoSync,
@@ -51,27 +53,8 @@ pub enum Flaw {
     Panic,
 }
 
-impl Flaw {
-    /// All flaws, with their names on the command line.
-    pub const ALL: [(&'static str, Flaw); 4] = [
-        ("no-sync", Flaw::NoSync),
-        ("early-ack", Flaw::EarlyAck),
-        ("local-reads", Flaw::LocalReads),
-        ("panic", Flaw::Panic),
-    ];
-
-    /// Finds a flaw by its name.
-    pub fn from_name(name: &str) -> Option<Flaw> {
-        Flaw::ALL.iter().find(|(known, _)| *known == name).map(|(_, flaw)| *flaw)
-    }
-
-    fn name(self) -> &'static str {
-        Flaw::ALL.iter().find(|(_, flaw)| *flaw == self).map_or("-", |(name, _)| name)
-    }
-}
-
 /// How slow the members' network and disks are. Unit: milliseconds; 0 = as fast as usual.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slow {
     /// Round trip between any two members.
     pub round_trip: u64,
@@ -80,7 +63,7 @@ pub struct Slow {
 }
 
 /// The parameters of a run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Run {
     /// Determines everything that happens in the run.
     pub seed: u64,
@@ -121,7 +104,7 @@ impl Run {
 }
 
 /// The result of a run.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
     /// The first broken rule.
     pub violation: Option<String>,

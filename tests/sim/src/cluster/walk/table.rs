@@ -1,6 +1,8 @@
 //! The transitions that a walk can take: the required number of voters, the steps, and the possible
 //! faults. Extend this table when a promise turns out to break between two states of a cluster.
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
 /// A transition from one state of a cluster to another.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Transition {
@@ -205,6 +207,19 @@ impl FaultKind {
             FaultKind::Lead => "lead",
             FaultKind::Repeat => "repeat",
         }
+    }
+}
+
+impl Serialize for Transition {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        self.name.serialize(out)
+    }
+}
+
+impl<'de> Deserialize<'de> for &'static Transition {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let found = Transition::named(&String::deserialize(from)?);
+        found.ok_or_else(|| serde::de::Error::custom("an unknown transition"))
     }
 }
 
