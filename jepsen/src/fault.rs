@@ -3,7 +3,21 @@
 use serde::{Deserialize, Serialize};
 
 /// The kind of a fault. Two faults at the same time are always of different classes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    clap::ValueEnum,
+    strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Class {
     Network,
@@ -14,37 +28,13 @@ pub(crate) enum Class {
     Member,
     Admin,
     /// Steps of a directed scenario. No fault belongs to this class.
+    #[value(skip)]
     Scenario,
 }
 
 impl Class {
-    pub(crate) const ALL: [Self; 7] = [
-        Self::Network,
-        Self::Process,
-        Self::Disk,
-        Self::Corruption,
-        Self::Clock,
-        Self::Member,
-        Self::Admin,
-    ];
-
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Network => "network",
-            Self::Process => "process",
-            Self::Disk => "disk",
-            Self::Corruption => "corruption",
-            Self::Clock => "clock",
-            Self::Member => "member",
-            Self::Admin => "admin",
-            Self::Scenario => "scenario",
-        }
-    }
-
-    pub(crate) fn named(name: &str) -> Result<Self, String> {
-        let all: Vec<_> = Self::ALL.iter().map(|class| class.name()).collect();
-        let found = Self::ALL.into_iter().find(|class| class.name() == name);
-        found.ok_or_else(|| format!("--class {name}: there are {}", all.join(", ")))
+        self.into()
     }
 }
 

@@ -1,6 +1,8 @@
 //! `jepsen doctor`: each fault on a new cluster, each workload on a healthy one, and a table of what
 //! `kelson doctor` has said.
 
+use strum::VariantArray;
+
 use super::episodes::{Tally, episode};
 use crate::doctor::ROWS;
 use crate::nemesis::Fault;
@@ -28,7 +30,7 @@ pub(crate) fn run(Args { names, rate, list, plan }: Args) -> Result<bool, String
         .filter(|fault| !fault.needs_names())
         .map(|fault| (fault.name(), fault.class().name(), "--fault"));
     // The workload that changes the members has no healthy cluster: it leaves learners that never start.
-    let workloads = Workload::ALL.into_iter().filter(|workload| *workload != Workload::Members);
+    let workloads = Workload::VARIANTS.iter().filter(|workload| **workload != Workload::Members);
     let mut cases: Vec<_> =
         faults.chain(workloads.map(|it| (it.name(), "none", "--workload"))).collect();
     let is_named = |name: &String, case: &(&str, &str, &str)| name == case.0 || name == case.1;

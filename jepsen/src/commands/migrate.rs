@@ -32,7 +32,7 @@ const FAULTS: [Fault; 9] = [
 pub(crate) struct Args {
     #[arg(long, default_value_t = 20)]
     rounds: u64,
-    #[arg(long, default_value = Workload::Kube.name(), value_parser = Workload::named)]
+    #[arg(long, default_value = Workload::Kube.name())]
     workload: Workload,
     /// Requested operations per second
     #[arg(long, default_value_t = 300)]

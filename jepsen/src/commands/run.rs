@@ -26,10 +26,10 @@ pub(crate) struct Args {
     /// Ten faults of six classes, about a minute
     #[arg(long, conflicts_with_all = ["faults", "classes", "calm"])]
     smoke: bool,
-    #[arg(long, default_value = Workload::Mixed.name(), value_parser = Workload::named)]
+    #[arg(long, default_value = Workload::Mixed.name())]
     workload: Workload,
     /// Only the faults of this class; may be repeated
-    #[arg(long = "class", value_name = "CLASS", value_parser = Class::named)]
+    #[arg(long = "class", value_name = "CLASS")]
     classes: Vec<Class>,
     /// Only this fault; may be repeated
     #[arg(long = "fault", value_name = "FAULT")]

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use clap::ValueEnum;
 use kelson_fabric::Capture;
 use kelson_image::Kind;
 use kelson_testkit::page;
@@ -20,7 +21,6 @@ use crate::workload::Shape;
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Without a name, all
-    #[arg(value_parser = Scenario::named)]
     names: Vec<Scenario>,
     /// Requested operations per second
     #[arg(long, default_value_t = Shape::default().rate)]
@@ -39,7 +39,7 @@ pub(crate) fn run(Args { names, rate, is_old, plan }: Args) -> Result<bool, Stri
         _ if is_old || rate != Shape::default().rate => {
             Err("--rate and --old-etcd are for one scenario".into())
         }
-        [] => several(&plan, &Scenario::all()),
+        [] => several(&plan, Scenario::value_variants()),
         some => several(&plan, some),
     }
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use strum::VariantArray;
 
 use super::episodes::episode;
 use crate::cluster::Target;
@@ -92,7 +93,7 @@ pub(crate) fn run(args: Args) -> Result<bool, String> {
 
 /// The workload and the features of a seed.
 fn draw(seed: u64, without: &[Feature]) -> (Workload, BTreeSet<Feature>) {
-    let workload = Workload::ALL[(seed % Workload::ALL.len() as u64) as usize];
+    let workload = Workload::VARIANTS[(seed % Workload::VARIANTS.len() as u64) as usize];
     let mut without = without.to_vec();
     // A paused leader of etcd ends leases too early.
     if matches!(workload, Workload::Lease | Workload::Lock) {

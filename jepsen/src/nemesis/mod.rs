@@ -321,15 +321,13 @@ mod tests {
     fn every_fault_has_a_name_of_its_own_and_every_class_has_faults() {
         let names: BTreeSet<_> = Fault::all().map(Fault::name).collect();
         assert_eq!(names.len(), Fault::all().count());
-        for class in Class::ALL {
+        for &class in <Class as clap::ValueEnum>::value_variants() {
             assert!(Fault::of(class).len() >= 3, "{}", class.name());
         }
     }
 
     #[test]
     fn unknown_names_are_refused_with_the_names_there_are() {
-        assert_eq!(Class::named("disk"), Ok(Class::Disk));
-        assert!(Class::named("disc").is_err_and(|error| error.contains("corruption")));
         let wrong = Fault::named(&["power-none".into()], &Fault::SMOKE);
         assert!(wrong.is_err_and(|error| error.contains("isolate-leader")));
     }

@@ -4,7 +4,8 @@
 use crate::fault::Class;
 
 /// A fault. "The leader" is the member that leads when the fault is installed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum Fault {
     /// The leader is cut off from all members, but not from the clients.
     IsolateLeader,
@@ -29,8 +30,10 @@ pub(crate) enum Fault {
     /// No member reaches another one.
     AllApart,
     /// Ten percent of the packets are lost, on every link.
+    #[strum(serialize = "loss-10-percent")]
     Loss,
     /// Every packet is delayed by 50 to 60 ms.
+    #[strum(serialize = "delay-50-ms")]
     Delay,
     /// Clients cannot reach the leader; the other members can.
     LeaderWithoutClients,
@@ -81,14 +84,19 @@ pub(crate) enum Fault {
     PowerMajority,
     PowerAll,
     /// Syncs of the leader take 100 ms longer.
+    #[strum(serialize = "fsync-slow")]
     SlowSyncs,
     /// Syncs of the leader block.
+    #[strum(serialize = "fsync-hold")]
     HeldSyncs,
     /// A sync of the leader fails. The leader must exit.
+    #[strum(serialize = "fsync-eio")]
     FailedSync,
     /// The leader's file system is completely full.
+    #[strum(serialize = "disk-full")]
     FullDisk,
     /// Writes of a follower fail with "no space left".
+    #[strum(serialize = "write-enospc")]
     NoSpace,
     /// A follower starts with an empty data directory. The cluster must refuse it; then it is
     /// replaced.
@@ -129,67 +137,17 @@ pub(crate) enum Fault {
 
 use Class::{Admin, Clock, Corruption, Disk, Member, Network, Process};
 use Fault as F;
+use strum::{IntoStaticStr, VariantArray};
 
-const TABLE: [(Fault, &str, Class); 59] = [
-    (F::IsolateLeader, "isolate-leader", Network),
-    (F::DeafLeader, "deaf-leader", Network),
-    (F::MuteLeader, "mute-leader", Network),
-    (F::Ring, "ring", Network),
-    (F::Bridge, "bridge", Network),
-    (F::Star, "star", Network),
-    (F::LeaderOnALeaf, "leader-on-a-leaf", Network),
-    (F::LeaderInMinority, "leader-in-minority", Network),
-    (F::FollowersInMinority, "followers-in-minority", Network),
-    (F::AllApart, "all-apart", Network),
-    (F::Loss, "loss-10-percent", Network),
-    (F::Delay, "delay-50-ms", Network),
-    (F::LeaderWithoutClients, "leader-without-clients", Network),
-    (F::ClientsOnlyLeader, "clients-only-leader", Network),
-    (F::AnswersLost, "answers-lost", Network),
-    (F::IsolateFollower, "isolate-follower", Network),
-    (F::Disorder, "disorder", Network),
-    (F::ThinFollower, "thin-follower", Network),
-    (F::Flap, "flap", Network),
-    (F::RefusedConnections, "refused-connections", Network),
-    (F::DnsDown, "dns-down", Network),
-    (F::DnsSlow, "dns-slow", Network),
-    (F::KillLeader, "kill-leader", Process),
-    (F::KillFollower, "kill-follower", Process),
-    (F::KillAll, "kill-all", Process),
-    (F::PauseLeader, "pause-leader", Process),
-    (F::PauseFollower, "pause-follower", Process),
-    (F::PauseAll, "pause-all", Process),
-    (F::StrobeLeader, "strobe-leader", Process),
-    (F::StarveLeader, "starve-leader", Process),
-    (F::StallConsensus, "stall-consensus", Process),
-    (F::StallWorker, "stall-worker", Process),
-    (F::StallLogWriter, "stall-log-writer", Process),
-    (F::StallStateWriter, "stall-state-writer", Process),
-    (F::StallOtherThread, "stall-other-thread", Process),
-    (F::PowerOne, "power-one", Disk),
-    (F::PowerMajority, "power-majority", Disk),
-    (F::PowerAll, "power-all", Disk),
-    (F::SlowSyncs, "fsync-slow", Disk),
-    (F::HeldSyncs, "fsync-hold", Disk),
-    (F::FailedSync, "fsync-eio", Disk),
-    (F::FullDisk, "disk-full", Disk),
-    (F::NoSpace, "write-enospc", Disk),
-    (F::WipedMember, "wiped-member", Disk),
-    (F::StaleCopy, "stale-copy", Disk),
-    (F::FlipLog, "flip-log", Corruption),
-    (F::FlipState, "flip-state", Corruption),
-    (F::TruncatedTail, "truncated-tail", Corruption),
-    (F::ZeroedPage, "zeroed-page", Corruption),
-    (F::MissingFile, "missing-file", Corruption),
-    (F::ClockBack, "clock-back", Clock),
-    (F::ClockForward, "clock-forward", Clock),
-    (F::ClockStrobe, "clock-strobe", Clock),
-    (F::Grow, "grow", Member),
-    (F::Shrink, "shrink", Member),
-    (F::Replace, "replace", Member),
-    (F::Compact, "compact", Admin),
-    (F::Defrag, "defrag", Admin),
-    (F::SnapshotSave, "snapshot-save", Admin),
+/// The first fault of each class. The faults are declared class by class.
+const CLASSES: [(Fault, Class); 7] = [
+    (F::IsolateLeader, Network),
+    (F::KillLeader, Process),
+    (F::PowerOne, Disk),
+    (F::FlipLog, Corruption),
+    (F::ClockBack, Clock),
+    (F::Grow, Member),
+    (F::Compact, Admin),
 ];
 
 impl Fault {
@@ -235,23 +193,19 @@ impl Fault {
 
     /// All faults.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        TABLE.iter().map(|(fault, ..)| *fault)
+        Self::VARIANTS.iter().copied()
     }
 
     pub(crate) fn of(class: Class) -> Vec<Self> {
         Self::all().filter(|fault| fault.class() == class).collect()
     }
 
-    fn row(self) -> &'static (Self, &'static str, Class) {
-        TABLE.iter().find(|(fault, ..)| *fault == self).expect("every fault is in the table")
-    }
-
     pub(crate) fn name(self) -> &'static str {
-        self.row().1
+        self.into()
     }
 
     pub(crate) fn class(self) -> Class {
-        self.row().2
+        CLASSES.into_iter().rfind(|(first, _)| *first <= self).map_or(Network, |(_, class)| class)
     }
 
     /// Finds faults by name. Without names, returns all of `from`.

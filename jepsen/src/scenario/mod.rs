@@ -22,138 +22,79 @@ use crate::run::Run;
 use crate::workload::Workload;
 
 /// All scenarios.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, EnumMessage, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum Scenario {
+    /// Writes that a majority has acknowledged survive a power cut of one member.
     Forget,
+    /// Nothing is acknowledged while a majority cannot sync.
     HoldMajority,
+    /// A leader that comes back without its data is refused.
     WipedLeader,
+    /// A watch goes on correctly when its member receives a snapshot.
     Blackhole,
+    /// Two snapshots in a row do no harm.
     TwoSnapshots,
+    /// A member that was replaced while it was cut off stays out.
     ReplacedWhenCut,
+    /// Leases end in time although the leader changes.
     LeaseLeaderChange,
+    /// A leader with a full disk loses nothing and goes on once it has space.
     FullLeader,
+    /// Leases do not follow the wall clock.
     LeaseClock,
+    /// A former leader returns no outdated data.
     OldLeader,
+    /// Writes go on while members restart in turn.
     RollingRestart,
+    /// A snapshot is complete although members defragment.
     SnapshotDefrag,
+    /// Writes acknowledged just before all members end are kept.
     KillAfterAck,
+    /// A leader that was paused during an election returns no outdated data.
     PausedReads,
+    /// Crashes around snapshots lose nothing.
     KillsBetweenSnapshots,
+    /// Compaction under load removes no live data.
     CompactionRace,
+    /// A watcher on a slow link receives everything, in order.
     SlowWatcher,
+    /// A watch from a future revision starts there, also on a member that lags.
     FutureWatch,
+    /// No progress response comes before the events that it covers.
     ProgressRace,
+    /// After a restore, watchers go on or learn that their history is gone.
     Restore,
+    /// A single member returns no outdated data while others join and leave.
     SecondVoter,
+    /// A member on a copy from when it was alone does not answer by itself.
     OldCopyAlone,
+    /// A member that has lost its log does not vote.
     LostLog,
+    /// A removal gets its true result although leadership moves.
     RemoveWhileMoving,
+    /// A promotion gets its true result although leadership moves.
     PromoteWhileMoving,
+    /// A lease has its own time, not that of an earlier lease with its id.
     LeaseAgain,
+    /// A file that cannot be opened once costs no data.
     FailedOpen,
+    /// Members go on after a pause of more than a minute.
     LongPause,
 }
 
 use Scenario as S;
-
-const TABLE: [(Scenario, &str, &str); 28] = [
-    (
-        S::Forget,
-        "forget",
-        "writes that a majority has acknowledged survive a power cut of one member",
-    ),
-    (S::HoldMajority, "hold-majority", "nothing is acknowledged while a majority cannot sync"),
-    (S::WipedLeader, "wiped-leader", "a leader that comes back without its data is refused"),
-    (S::Blackhole, "blackhole", "a watch goes on correctly when its member receives a snapshot"),
-    (S::TwoSnapshots, "two-snapshots", "two snapshots in a row do no harm"),
-    (
-        S::ReplacedWhenCut,
-        "replaced-when-cut",
-        "a member that was replaced while it was cut off stays out",
-    ),
-    (S::LeaseLeaderChange, "lease-leader-change", "leases end in time although the leader changes"),
-    (
-        S::FullLeader,
-        "full-leader",
-        "a leader with a full disk loses nothing and goes on once it has space",
-    ),
-    (S::LeaseClock, "lease-clock", "leases do not follow the wall clock"),
-    (S::OldLeader, "old-leader", "a former leader returns no outdated data"),
-    (S::RollingRestart, "rolling-restart", "writes go on while members restart in turn"),
-    (S::SnapshotDefrag, "snapshot-defrag", "a snapshot is complete although members defragment"),
-    (S::KillAfterAck, "kill-after-ack", "writes acknowledged just before all members end are kept"),
-    (
-        S::PausedReads,
-        "paused-reads",
-        "a leader that was paused during an election returns no outdated data",
-    ),
-    (S::KillsBetweenSnapshots, "kills-between-snapshots", "crashes around snapshots lose nothing"),
-    (S::CompactionRace, "compaction-race", "compaction under load removes no live data"),
-    (S::SlowWatcher, "slow-watcher", "a watcher on a slow link receives everything, in order"),
-    (
-        S::FutureWatch,
-        "future-watch",
-        "a watch from a future revision starts there, also on a member that lags",
-    ),
-    (
-        S::ProgressRace,
-        "progress-race",
-        "no progress response comes before the events that it covers",
-    ),
-    (S::Restore, "restore", "after a restore, watchers go on or learn that their history is gone"),
-    (
-        S::SecondVoter,
-        "second-voter",
-        "a single member returns no outdated data while others join and leave",
-    ),
-    (
-        S::OldCopyAlone,
-        "old-copy-alone",
-        "a member on a copy from when it was alone does not answer by itself",
-    ),
-    (S::LostLog, "lost-log", "a member that has lost its log does not vote"),
-    (
-        S::RemoveWhileMoving,
-        "remove-while-moving",
-        "a removal gets its true result although leadership moves",
-    ),
-    (
-        S::PromoteWhileMoving,
-        "promote-while-moving",
-        "a promotion gets its true result although leadership moves",
-    ),
-    (
-        S::LeaseAgain,
-        "lease-again",
-        "a lease has its own time, not that of an earlier lease with its id",
-    ),
-    (S::FailedOpen, "failed-open", "a file that cannot be opened once costs no data"),
-    (S::LongPause, "long-pause", "members go on after a pause of more than a minute"),
-];
+use clap::ValueEnum;
+use strum::{EnumMessage, IntoStaticStr};
 
 impl Scenario {
-    pub(crate) fn all() -> Vec<Self> {
-        TABLE.iter().map(|(scenario, ..)| *scenario).collect()
-    }
-
-    fn row(self) -> &'static (Self, &'static str, &'static str) {
-        TABLE.iter().find(|(one, ..)| *one == self).expect("every scenario is in the table")
-    }
-
     pub(crate) fn name(self) -> &'static str {
-        self.row().1
+        self.into()
     }
 
+    /// The comment of its variant.
     pub(crate) fn claim(self) -> &'static str {
-        self.row().2
-    }
-
-    pub(crate) fn named(name: &str) -> Result<Self, String> {
-        let all: Vec<_> = TABLE.iter().map(|(_, name, _)| *name).collect();
-        let found = TABLE.iter().find(|(_, known, _)| *known == name);
-        found
-            .map(|(scenario, ..)| *scenario)
-            .ok_or_else(|| format!("no scenario {name}: there are {}", all.join(", ")))
+        self.get_documentation().unwrap_or_default()
     }
 
     /// True if each member needs its own disk image.

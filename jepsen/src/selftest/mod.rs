@@ -10,6 +10,7 @@ mod plant_streams;
 mod store;
 
 use kelson_random::Rng;
+use strum::VariantArray;
 
 use crate::check::violations;
 use crate::workload::Workload;
@@ -29,7 +30,7 @@ pub(crate) fn run(Args { seeds }: Args) -> Result<bool, String> {
     println!("{:40} {} of {files} classified wrong", "small histories of the corpus", wrong.len());
     let mut good = wrong.is_empty();
     let mut false_alarms = 0;
-    for workload in Workload::ALL {
+    for &workload in Workload::VARIANTS {
         let alarms = (0..seeds).filter(|seed| alarm(workload, *seed)).count();
         println!("valid history of {:23} {alarms} of {seeds} classified wrong", workload.name());
         false_alarms += alarms;
@@ -100,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_right_history_raises_no_alarm() {
-        for workload in Workload::ALL {
+        for &workload in Workload::VARIANTS {
             for seed in 0..10 {
                 assert!(!alarm(workload, seed), "{} with seed {seed}", workload.name());
             }

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use kelson_random::Rng;
 use parking_lot::{Mutex, RwLock};
+use strum::{IntoStaticStr, VariantArray};
 
 use crate::call::Range;
 use crate::client::{Answer, Client, Refusal};
@@ -41,7 +42,10 @@ pub(crate) use txn::{ACCOUNTS, BANK, START, balance};
 pub(crate) use watch::PREFIX as WATCHED;
 
 /// The available workloads.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, IntoStaticStr, VariantArray,
+)]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum Workload {
     /// Puts, transactions, compares, deletes and reads of a few keys, and reads of all keys.
     #[default]
@@ -72,44 +76,8 @@ pub(crate) enum Workload {
 }
 
 impl Workload {
-    pub(crate) const ALL: [Self; 12] = [
-        Self::Mixed,
-        Self::Register,
-        Self::Set,
-        Self::Append,
-        Self::Range,
-        Self::Txn,
-        Self::Watch,
-        Self::Lease,
-        Self::Lock,
-        Self::Kube,
-        Self::Compact,
-        Self::Members,
-    ];
-
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Mixed => "mixed",
-            Self::Register => "register",
-            Self::Set => "set",
-            Self::Append => "append",
-            Self::Range => "range",
-            Self::Txn => "txn",
-            Self::Watch => "watch",
-            Self::Lease => "lease",
-            Self::Lock => "lock",
-            Self::Kube => "kube",
-            Self::Compact => "compact",
-            Self::Members => "members",
-        }
-    }
-
-    /// The workload of this name.
-    pub(crate) fn named(name: &str) -> Result<Self, String> {
-        Self::ALL.into_iter().find(|workload| workload.name() == name).ok_or_else(|| {
-            let names = Self::ALL.map(Self::name).join(", ");
-            format!("no workload {name:?}; there are {names}")
-        })
+        self.into()
     }
 
     /// Member flags that the workload needs to reach its cases.

@@ -26,7 +26,7 @@ pub struct Args {
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Only these phases
-    #[arg(long, value_name = "PHASE,...", value_delimiter = ',', value_parser = Phase::of)]
+    #[arg(long, value_name = "PHASE,...", value_delimiter = ',')]
     only: Vec<Phase>,
     /// Only this system call
     #[arg(long, value_name = "NAME")]
@@ -51,7 +51,7 @@ pub struct Args {
 /// Tries all chosen failures, one per run of a member, and prints what went wrong.
 pub fn failed_calls(options: Args) -> Result<ExitCode, String> {
     let scale = Scale { seed: options.seed, operations: options.operations };
-    let phases = if options.only.is_empty() { &PHASES[..] } else { &options.only };
+    let phases = if options.only.is_empty() { PHASES } else { &options.only };
     let extent = if options.all { Extent::All } else { Extent::Some };
     let choice = Choice { extent, call: options.call.clone() };
     let binary = std::env::current_exe().map_err(|error| format!("find myself: {error}"))?;
@@ -114,7 +114,7 @@ fn print_tally(tally: &Tally) {
         println!("UNCLEAR {count} times, as at {first}: no file or no reason in: {text}");
     }
     println!("{:>18} {:>8} {:>8} {:>8} {:>8}", "", "went on", "refused", "ended", "missed");
-    for phase in PHASES {
+    for &phase in PHASES {
         let count = |outcome| tally.outcomes.get(&(phase, outcome)).copied().unwrap_or(0);
         let outcomes = [Outcome::WentOn, Outcome::Refused, Outcome::Ended, Outcome::Missed];
         let [went_on, refused, ended, missed] = outcomes.map(count);

@@ -38,7 +38,21 @@ const LAST_WORDS: Duration = Duration::from_millis(500);
 pub(super) const ALONE: (&str, &str) = ("m", "http://127.0.0.1:2380");
 
 /// A phase in the life of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    clap::ValueEnum,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Phase {
     /// The first start, in a directory that does not exist yet.
     FirstStart,
@@ -76,19 +90,7 @@ pub(super) enum Base {
 }
 
 /// All phases.
-pub const PHASES: [Phase; 11] = [
-    Phase::FirstStart,
-    Phase::YoungStart,
-    Phase::Start,
-    Phase::StartAfterKill,
-    Phase::Checkpoint,
-    Phase::Compaction,
-    Phase::Rewrite,
-    Phase::Receive,
-    Phase::Install,
-    Phase::End,
-    Phase::Restore,
-];
+pub const PHASES: &[Phase] = <Phase as strum::VariantArray>::VARIANTS;
 
 /// All prepared directories, in the order in which they are created: most of them continue from an
 /// earlier one.
@@ -98,26 +100,7 @@ pub(super) const BASES: [Base; 5] =
 impl Phase {
     /// The name on the command line and in reports.
     pub fn name(self) -> &'static str {
-        match self {
-            Phase::FirstStart => "first-start",
-            Phase::YoungStart => "young-start",
-            Phase::Start => "start",
-            Phase::StartAfterKill => "start-after-kill",
-            Phase::Checkpoint => "checkpoint",
-            Phase::Compaction => "compaction",
-            Phase::Rewrite => "rewrite",
-            Phase::Receive => "receive",
-            Phase::Install => "install",
-            Phase::End => "end",
-            Phase::Restore => "restore",
-        }
-    }
-
-    /// Finds a phase by its name.
-    pub fn of(name: &str) -> Result<Self, String> {
-        let known = || PHASES.map(Phase::name).join(", ");
-        let found = PHASES.into_iter().find(|phase| phase.name() == name);
-        found.ok_or_else(|| format!("there is no phase {name:?}; known are {}", known()))
+        self.into()
     }
 
     pub(super) fn base(self) -> Base {

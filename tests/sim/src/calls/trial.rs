@@ -53,7 +53,7 @@ impl Failure {
         let (first, then) = text.split_once('+').map_or((text, None), |(a, b)| (a, Some(b)));
         let (phase, aim) = first.split_once(':').ok_or("a failure begins with its phase")?;
         let then = then.map(Aim::parse).transpose()?;
-        Ok(Self { phase: Phase::of(phase)?, aim: Aim::parse(aim)?, then })
+        Ok(Self { phase: clap::ValueEnum::from_str(phase, false)?, aim: Aim::parse(aim)?, then })
     }
 }
 
