@@ -57,16 +57,9 @@ struct Script {
 
 /// All script files in tests/scripts, sorted.
 pub fn all() -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    let mut open = vec![root().join("tests/scripts")];
-    while let Some(dir) = open.pop() {
-        for entry in std::fs::read_dir(&dir).expect("tests/scripts is readable") {
-            let path = entry.expect("a directory entry is readable").path();
-            if path.is_dir() { open.push(path) } else { found.push(path) }
-        }
-    }
-    found.sort();
-    found
+    let all = kelson_testkit::tree::files_below(&root().join("tests/scripts"));
+    assert!(!all.is_empty(), "tests/scripts is missing");
+    all
 }
 
 /// What a script came to.

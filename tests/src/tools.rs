@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use kelson_testkit::cluster::Cluster;
+pub use kelson_testkit::tree::{bytes_below, copy_dir, files, files_below};
 
 use crate::binaries::{kelson_binary, root};
 
@@ -148,33 +149,4 @@ pub fn hash_kv_for(endpoint: &str, revision: i64, flags: &[&str]) -> (u64, i64) 
         rest[..end].parse::<i64>().unwrap_or_else(|error| panic!("{name} in {text}: {error}"))
     };
     (number("hash").unsigned_abs(), number("compact_revision"))
-}
-
-/// The paths of all files in a directory tree, sorted.
-pub fn files_below(dir: &Path) -> Vec<PathBuf> {
-    let paths = std::fs::read_dir(dir).expect("list a directory").flatten().map(|it| it.path());
-    let below = |path: PathBuf| if path.is_dir() { files_below(&path) } else { vec![path] };
-    let mut found = Vec::from_iter(paths.flat_map(below));
-    found.sort();
-    found
-}
-
-/// All files in a directory tree with their contents, sorted by path.
-pub fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    let read = |path: PathBuf| (path.clone(), std::fs::read(path).expect("read a file"));
-    files_below(dir).into_iter().map(read).collect()
-}
-
-/// The size of a directory tree, whose files may come and go meanwhile.
-pub fn bytes_below(path: &Path) -> u64 {
-    match std::fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|entry| bytes_below(&entry.path())).sum(),
-        Err(_) => path.metadata().map_or(0, |file| file.len()),
-    }
-}
-
-/// Copies a directory tree, with its empty directories and its modes.
-pub fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("make a directory");
-    run(Path::new("cp"), [Path::new("-a"), &from.join("."), to]).ok();
 }

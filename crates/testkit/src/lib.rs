@@ -4,6 +4,7 @@
 //! Each module uses only those above it in this list:
 //!
 //! - `basics`: free ports and waits.
+//! - `tree`: lists, reads and copies directory trees.
 //! - `certs`: certificates.
 //! - `http`: plain HTTP requests.
 //! - `page`: orders for the library that injects faults into system calls.
@@ -25,6 +26,7 @@ pub mod page;
 #[cfg(feature = "grpc")]
 pub mod proxy;
 pub mod stall;
+pub mod tree;
 
 #[cfg(feature = "grpc")]
 pub use basics::eventually_async;

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
 
+use kelson_testkit::tree::files_below;
 use serde_json::Value;
 
 use crate::binaries::{cargo, root, run_command};
@@ -28,32 +29,18 @@ pub(crate) fn run(names: &[String]) -> Result<(), String> {
     }
     run_command(&mut command)?;
     let mut found = Vec::new();
-    collect(&root().join("target/criterion"), begun, &mut found)?;
+    for results in files_below(&root().join("target/criterion")) {
+        let is_new =
+            fs::metadata(&results).and_then(|file| file.modified()).is_ok_and(|at| at >= begun);
+        if is_new && results.ends_with("new/estimates.json") {
+            let benchmark = read(&results.with_file_name("benchmark.json"))?;
+            found.push(measured(&benchmark, &read(&results)?)?);
+        }
+    }
     found.sort_by(|a, b| a.name.cmp(&b.name));
     println!("\n| benchmark | us | per second |\n|---|---|---|");
     for Measured { name, nanos } in found {
         println!("| {name} | {:.2} | {:.0} |", nanos / 1e3, 1e9 / nanos);
-    }
-    Ok(())
-}
-
-/// Finds the results that criterion has written since `begun`. Each is in a directory `new`.
-fn collect(dir: &Path, begun: SystemTime, found: &mut Vec<Measured>) -> Result<(), String> {
-    let failed = |error: std::io::Error| format!("read {}: {error}", dir.display());
-    for entry in fs::read_dir(dir).map_err(failed)? {
-        let path = entry.map_err(failed)?.path();
-        if !path.is_dir() {
-            continue;
-        }
-        if path.file_name().is_none_or(|name| name != "new") {
-            collect(&path, begun, found)?;
-            continue;
-        }
-        let results = path.join("estimates.json");
-        let written = fs::metadata(&results).and_then(|file| file.modified()).map_err(failed)?;
-        if written >= begun {
-            found.push(measured(&read(&path.join("benchmark.json"))?, &read(&results)?)?);
-        }
     }
     Ok(())
 }

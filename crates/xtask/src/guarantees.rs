@@ -5,6 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
+use kelson_testkit::tree::rust_sources;
+
 use crate::binaries::root;
 
 const CLAIMS: &str = "jepsen/claims.md";
@@ -132,7 +134,7 @@ fn exists(test: &str) -> Result<bool, String> {
     if let Some((file, name)) = test.split_once("::") {
         let mut texts = Vec::new();
         for dir in ["members", "members/slow", "members/nightly", "etcd", "etcd/slow"] {
-            texts.extend(sources(&root().join("tests/tests").join(dir).join(file)));
+            texts.push(rust_sources(&root().join("tests/tests").join(dir).join(file)));
             texts.extend(read(&format!("tests/tests/{dir}/{file}.rs")));
         }
         return Ok(texts.iter().any(|text| defines(text, name)));
@@ -149,36 +151,23 @@ fn exists(test: &str) -> Result<bool, String> {
     let Some((package, name)) = test.split_once(": ") else { return Ok(false) };
     let Some(folder) = package.strip_prefix("kelson-") else { return Ok(false) };
     let parent = if folder == "jepsen" { root() } else { root().join("crates") };
-    let sources = sources(&parent.join(folder));
-    Ok(sources.iter().any(|text| defines(text, name)))
+    Ok(defines(&rust_sources(&parent.join(folder)), name))
 }
 
 /// Whether the jepsen command exists, and knows each of its arguments.
 fn jepsen_knows(words: &str) -> Result<bool, String> {
     let mut words = words.split(' ');
     let command = words.next().unwrap_or_default();
-    let sources = sources(&root().join("jepsen/src"));
+    let sources = rust_sources(&root().join("jepsen/src")).to_lowercase();
+    // A fault or a scenario is named by its variant, or by a text.
+    let spellings = |word: &str| [format!("    {},", word.replace('-', "")), format!("\"{word}\"")];
     let is_known = |word: &str| {
-        word.starts_with("--") || sources.iter().any(|text| text.contains(&format!("\"{word}\"")))
+        word.starts_with("--") || spellings(word).iter().any(|it| sources.contains(it))
     };
     let mutant = format!("command::{}(args) =>", command.replace('-', ""));
     let main = read("jepsen/src/main.rs")?.to_lowercase();
     let has_command = main.contains(&mutant);
     Ok(has_command && words.all(is_known))
-}
-
-/// Reads all Rust files below a folder.
-fn sources(folder: &std::path::Path) -> Vec<String> {
-    let mut texts = Vec::new();
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
-        let path = entry.path();
-        if path.is_dir() {
-            texts.extend(sources(&path));
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            texts.extend(std::fs::read_to_string(&path));
-        }
-    }
-    texts
 }
 
 fn document(claims: &[Claim]) -> String {

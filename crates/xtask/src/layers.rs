@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use kelson_testkit::tree::files_below;
 use serde_json::Value;
 use syn::visit::{self, Visit};
 
@@ -85,9 +86,11 @@ fn check(source: &Path) -> Result<Vec<String>, String> {
     // The binaries in `bin`, and one beside a library, are crates of their own.
     let has_library = source.join("lib.rs").exists();
     let is_own = |path: &PathBuf| {
-        !(path.starts_with(source.join("bin")) || has_library && *path == source.join("main.rs"))
+        let is_binary =
+            path.starts_with(source.join("bin")) || has_library && *path == source.join("main.rs");
+        !is_binary && path.extension().is_some_and(|extension| extension == "rs")
     };
-    for path in rust_files(source)?.into_iter().filter(is_own) {
+    for path in files_below(source).into_iter().filter(is_own) {
         files.insert(module_of(&path, source), parse(&path)?);
     }
     let top = files.get(&Name::new()).ok_or(format!("{}: no lib.rs", source.display()))?;
@@ -121,20 +124,6 @@ fn check(source: &Path) -> Result<Vec<String>, String> {
     }
     wrong.extend(circles(uses));
     Ok(wrong)
-}
-
-fn rust_files(folder: &Path) -> Result<Vec<PathBuf>, String> {
-    let failed = |error| format!("{}: {error}", folder.display());
-    let mut files = Vec::new();
-    for entry in fs::read_dir(folder).map_err(failed)? {
-        let path = entry.map_err(failed)?.path();
-        if path.is_dir() {
-            files.extend(rust_files(&path)?);
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            files.push(path);
-        }
-    }
-    Ok(files)
 }
 
 fn parse(path: &Path) -> Result<syn::File, String> {

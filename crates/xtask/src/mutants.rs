@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
+use kelson_testkit::tree::files_below;
+
 use crate::binaries::{cargo, root, run_command};
 use crate::guarantees::{MUTANTS, mutants};
 
@@ -151,21 +153,8 @@ fn update(to: &Path, patched: &Path) -> io::Result<()> {
             copy(&from, &to)?;
         }
     }
-    remove_others(to, Path::new(""), &files)
-}
-
-/// Removes all files below `top/dir` that are not in `files`, whose paths begin at `top`.
-fn remove_others(top: &Path, dir: &Path, files: &BTreeSet<PathBuf>) -> io::Result<()> {
-    for entry in fs::read_dir(top.join(dir))? {
-        let entry = entry?;
-        let path = dir.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            remove_others(top, &path, files)?;
-        } else if !files.contains(&path) {
-            fs::remove_file(entry.path())?;
-        }
-    }
-    Ok(())
+    let is_gone = |path: &PathBuf| path.strip_prefix(to).is_ok_and(|path| !files.contains(path));
+    files_below(to).into_iter().filter(is_gone).try_for_each(fs::remove_file)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kelson_fabric::Fabric;
 use kelson_testkit::cluster::Cluster;
+use kelson_testkit::tree::files_below;
 use procfs::process::Process;
 
 pub(crate) const FLAGS: [&str; 2] = ["--log-level=error", "--quota-backend-bytes=34359738368"];
@@ -71,16 +72,7 @@ fn process(pid: Option<u32>) -> Option<Process> {
 }
 
 pub(crate) fn disk_mib(dir: &Path) -> u64 {
-    let mut blocks = 0;
-    let mut open = vec![dir.to_path_buf()];
-    while let Some(dir) = open.pop() {
-        for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
-            match entry.metadata() {
-                Ok(meta) if meta.is_dir() => open.push(entry.path()),
-                Ok(meta) => blocks += meta.blocks(),
-                Err(_) => {}
-            }
-        }
-    }
+    let blocks: u64 =
+        files_below(dir).iter().flat_map(fs::metadata).map(|file| file.blocks()).sum();
     blocks * 512 / (1 << 20)
 }

@@ -121,21 +121,3 @@ fn older(data: &Path) -> PathBuf {
 fn no_image(member: usize) -> io::Error {
     io::Error::other(format!("member {member} has no disk of its own"))
 }
-
-/// All files below a directory, sorted by path; none if the directory does not exist.
-pub(crate) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    if !dir.exists() {
-        return Ok(found);
-    }
-    for entry in std::fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            found.extend(files(&path)?);
-        } else {
-            found.push(path);
-        }
-    }
-    found.sort();
-    Ok(found)
-}

@@ -21,7 +21,6 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::dial::{client_url, listen_peer_url, peer_url};
 use crate::feature::built;
-pub(crate) use disks::files;
 use disks::put_away;
 
 /// The harness writes this line into a member's log at each start.

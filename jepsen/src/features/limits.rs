@@ -5,8 +5,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use kelson_testkit::tree::files_below;
+
 use crate::client::Client;
-use crate::cluster::files;
 use crate::feature::Feature;
 use crate::nemesis::Fault;
 use crate::plan::MEMORY_LIMIT_MIB;
@@ -93,7 +94,8 @@ async fn ask_members(run: &Run) -> Limits {
 /// What the quota may count of a data directory: one generation of the state, without its holes.
 fn state_bytes(data: &Path) -> u64 {
     let generations = std::fs::read_dir(data.join("member/state")).into_iter().flatten().flatten();
-    let sizes = generations.flat_map(|generation| files(&generation.path())).map(|paths| {
+    let generations = generations.filter(|generation| generation.path().is_dir());
+    let sizes = generations.map(|generation| files_below(&generation.path())).map(|paths| {
         let files = paths.iter().flat_map(|path| path.metadata());
         files.map(|file| file.len().min(file.blocks() * 512)).sum()
     });

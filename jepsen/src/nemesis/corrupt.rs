@@ -9,10 +9,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kelson_random::Rng;
+use kelson_testkit::tree::files_below;
 
 use super::member::exchange;
 use super::{Fault, FaultTargets, InstalledFault};
-use crate::cluster::{Target, files};
+use crate::cluster::Target;
 use crate::run::Run;
 
 const PAGE: usize = 4096;
@@ -97,14 +98,14 @@ fn damage(fault: Fault, data: &Path, rng: &mut Rng) -> io::Result<Option<String>
 }
 
 /// The log that the member starts on. Within a rollback window, `wal` is a copy for etcd, which Kelson repairs.
-fn log_files(data: &Path) -> io::Result<Vec<PathBuf>> {
+fn log_files(data: &Path) -> Vec<PathBuf> {
     let beside_etcd = data.join("member/wal.kelson");
-    files(&if beside_etcd.exists() { beside_etcd } else { data.join("member/wal") })
+    files_below(&if beside_etcd.exists() { beside_etcd } else { data.join("member/wal") })
 }
 
 /// The newest log file that is large enough, and the part of it in which damage must be noticed.
 fn log(data: &Path) -> io::Result<Option<(PathBuf, Vec<u8>)>> {
-    for path in log_files(data)?.into_iter().rev() {
+    for path in log_files(data).into_iter().rev() {
         if path.extension().is_none_or(|extension| extension != "wal") {
             continue;
         }
@@ -143,7 +144,7 @@ fn last_write(segment: &[u8]) -> usize {
 fn state_files(data: &Path) -> io::Result<Vec<PathBuf>> {
     let ours = data.join("member/state");
     if !ours.exists() {
-        return files(&data.join("member/snap"));
+        return Ok(files_below(&data.join("member/snap")));
     }
     let pointer = ours.join("CURRENT");
     if !pointer.exists() {
@@ -152,7 +153,7 @@ fn state_files(data: &Path) -> io::Result<Vec<PathBuf>> {
     let text = std::fs::read_to_string(&pointer)?;
     let generation =
         text.lines().nth(1).ok_or_else(|| io::Error::other("CURRENT names nothing"))?;
-    Ok([files(&ours.join(generation))?, vec![pointer]].concat())
+    Ok([files_below(&ours.join(generation)), vec![pointer]].concat())
 }
 
 /// Flips one bit in every page that is not all zeros.
@@ -182,7 +183,7 @@ fn flip_state(data: &Path, rng: &mut Rng) -> io::Result<Option<String>> {
 
 /// Deletes one non-empty file of the log or the state.
 fn remove(data: &Path, rng: &mut Rng) -> io::Result<Option<String>> {
-    let logs = log_files(data)?;
+    let logs = log_files(data);
     let mut all: Vec<PathBuf> =
         logs.into_iter().filter(|path| path.extension().is_some_and(|end| end == "wal")).collect();
     all.extend(state_files(data)?);

@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use walkdir::WalkDir;
+
 use crate::disk::{Cut, Disk, Image};
 use crate::trace::Call;
 
@@ -60,7 +62,11 @@ pub fn check_complete(calls: &[Call], root: &Path) -> Result<(), String> {
     wanted.extend(image.files.iter().map(|(path, bytes)| (path.clone(), Some(bytes.as_slice()))));
     wanted.sort();
     let mut found = Vec::new();
-    list(root, root, &mut found).map_err(|error| format!("{}: {error}", root.display()))?;
+    for entry in WalkDir::new(root).min_depth(1) {
+        let path = entry.map_err(|error| error.to_string())?.into_path();
+        let name = path.strip_prefix(root).unwrap_or(&path).to_string_lossy().into_owned();
+        found.push((name, path.is_dir()));
+    }
     found.sort();
     let names = |list: &[(String, bool)]| list.iter().map(|it| it.0.clone()).collect::<Vec<_>>();
     if found.len() != wanted.len() {
@@ -75,19 +81,6 @@ pub fn check_complete(calls: &[Call], root: &Path) -> Result<(), String> {
             };
         if !same {
             return Err(format!("the recording is not complete: {path} is not as recorded"));
-        }
-    }
-    Ok(())
-}
-
-fn list(root: &Path, dir: &Path, found: &mut Vec<(String, bool)>) -> io::Result<()> {
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        let name = path.strip_prefix(root).unwrap_or(&path).to_string_lossy().into_owned();
-        let is_dir = path.is_dir();
-        found.push((name, is_dir));
-        if is_dir {
-            list(root, &path, found)?;
         }
     }
     Ok(())

@@ -3,9 +3,9 @@
 //! Where the releases of etcd differ, so that no golden script can tell, the answer is checked here.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use kelson_api::{ETCD_DESCRIPTORS, etcdserverpb as pb};
+use kelson_testkit::tree::rust_sources;
 use kelson_tests::binaries::root;
 use kelson_tests::{calls, request, start};
 use prost_reflect::DescriptorPool;
@@ -72,20 +72,6 @@ fn every_method_is_listed() {
     }
 }
 
-/// The text of all Rust files below a folder.
-fn sources(folder: &Path) -> String {
-    let mut text = String::new();
-    for entry in std::fs::read_dir(folder).expect("a folder") {
-        let path = entry.expect("an entry").path();
-        if path.is_dir() {
-            text += &sources(&path);
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            text += &std::fs::read_to_string(&path).expect("a readable file");
-        }
-    }
-    text
-}
-
 #[test]
 fn every_test_exists() {
     let page = page();
@@ -95,10 +81,10 @@ fn every_test_exists() {
         .map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned())
         .collect();
     let packages = [
-        ("server:", sources(&root().join("crates/server"))),
-        ("net:", sources(&root().join("crates/net"))),
-        ("storage:", sources(&root().join("crates/storage"))),
-        ("tests:", sources(&root().join("tests/tests"))),
+        ("server:", rust_sources(&root().join("crates/server"))),
+        ("net:", rust_sources(&root().join("crates/net"))),
+        ("storage:", rust_sources(&root().join("crates/storage"))),
+        ("tests:", rust_sources(&root().join("tests/tests"))),
     ];
     let mut found = 0;
     for heading in ["RPCs", "HTTP", "Messages and fields", "Rules"] {

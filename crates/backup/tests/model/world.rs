@@ -9,12 +9,13 @@ use age::secrecy::ExposeSecret;
 use fastrand::Rng;
 use kelson_backup::changes::Catalog;
 use kelson_backup::{BucketSettings, Keep, Repository, RestoreTarget, RevisionBump};
+use kelson_testkit::tree::copy_dir;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::{Branch, Cluster};
 use crate::failed_read::FailedRead;
-use crate::store::{Disk, State, copy};
+use crate::store::{Disk, State};
 
 /// The state of the repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -405,7 +406,7 @@ impl World {
         let (disk, names, branch) = self.cluster.take().expect("it runs").stop();
         let dir = disk.close();
         let to = self.new_dir();
-        copy(&dir, &to);
+        copy_dir(&dir, &to);
         self.copy = Some((to, names.clone(), branch.clone()));
         self.cluster = Some(Cluster::start(Disk::open(dir), names, branch));
     }

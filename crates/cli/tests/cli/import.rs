@@ -1,9 +1,9 @@
 //! Tests of `kelson import`, which takes over the files of a stopped etcd before the first start.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use kelson_testkit::tree::files;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::process;
@@ -29,20 +29,6 @@ fn make_etcd(data_dir: &Path) {
         run(&["export", "--data-dir", &from, "--to", &to]).0 == Some(0)
     });
     fs::rename(copy, data_dir).expect("renames");
-}
-
-/// All files below a directory.
-fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
-    for entry in fs::read_dir(dir).expect("lists").flatten() {
-        let path = entry.path();
-        if path.is_dir() {
-            found.extend(files(&path));
-        } else {
-            found.insert(path.clone(), fs::read(path).expect("reads"));
-        }
-    }
-    found
 }
 
 #[test]

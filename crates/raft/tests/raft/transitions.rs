@@ -1,26 +1,15 @@
 //! Tests what a member must not do while its view of the cluster is outdated or a membership change
 //! is in progress. The tests use only the public API.
 
-use std::path::Path;
 use std::time::Duration;
 
 use kelson_raft::{MemberChange, NodeConfig, StartError};
+use kelson_testkit::tree::copy_dir;
 use tokio::net::TcpListener;
 
 use crate::support::{
     Member, TestCluster, bind, eventually, leader, put_until_accepted, ready, slow_connector,
 };
-
-fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("make a directory");
-    for entry in std::fs::read_dir(from).expect("lists").flatten() {
-        let to = to.join(entry.file_name());
-        match entry.path().is_dir() {
-            true => copy(&entry.path(), &to),
-            false => drop(std::fs::copy(entry.path(), to).expect("copies")),
-        }
-    }
-}
 
 /// Adds a voter through a member, starts it, and waits for its vote.
 async fn join(test_cluster: &TestCluster, through: &Member, name: &str) -> Member {
@@ -48,7 +37,7 @@ async fn a_former_sole_voter_on_an_older_copy_leads_nobody() {
     let mut members = test_cluster.start(&["a"]).await;
     put_until_accepted(&members[0], "old").await;
     let (config, address) = members.remove(0).stop().await;
-    copy(&test_cluster.data_dir("a"), &test_cluster.data_dir("copy"));
+    copy_dir(&test_cluster.data_dir("a"), &test_cluster.data_dir("copy"));
 
     // After a normal restart, the member must not take its data directory for an old copy.
     let config = NodeConfig { sole_voter_wait: Duration::from_millis(500), ..config };
@@ -200,7 +189,7 @@ async fn a_removed_member_proves_nothing_against_the_one_that_stayed() {
     let first = test_cluster.start(&["a"]).await.remove(0);
     let second = join(&test_cluster, &first, "b").await;
     let (away, address) = second.stop().await;
-    copy(&test_cluster.data_dir("b"), &test_cluster.data_dir("copy"));
+    copy_dir(&test_cluster.data_dir("b"), &test_cluster.data_dir("copy"));
     let listener = TcpListener::bind(address).await.expect("the port is free again");
     let second = Member::start(away.clone(), listener).await;
     first.node.change_members(MemberChange::Remove(second.id())).await.expect("removed");

@@ -258,18 +258,7 @@ mod tests {
     /// Alerts and panels on a metric that does not exist stay silent.
     #[test]
     fn monitoring_asks_only_for_metrics_of_the_server() {
-        fn sources(folder: &Path, text: &mut String) {
-            for entry in std::fs::read_dir(folder).expect("a folder") {
-                let path = entry.expect("an entry").path();
-                if path.is_dir() {
-                    sources(&path, text);
-                } else {
-                    text.push_str(&read(&path).expect("a source file"));
-                }
-            }
-        }
-        let mut server = String::new();
-        sources(&root().join("crates/server/src"), &mut server);
+        let server = kelson_testkit::tree::rust_sources(&root().join("crates/server/src"));
         let folder = root().join("crates/cli/dist");
         for file in ["prometheus/rules.yaml", "grafana/dashboard.json"] {
             let text = read(&folder.join(file)).expect("a file");

@@ -13,6 +13,7 @@ use kelson_random::Rng;
 use kelson_storage::Reader;
 use kelson_storage::log::SimDisk;
 use parking_lot::Mutex;
+use walkdir::WalkDir;
 
 use super::disk::{Lies, LogDisk};
 use super::machine;
@@ -20,6 +21,7 @@ use super::panics;
 use super::schedule::{Fault, Step};
 use super::world::{self, Running, Slot, Task, World, name, url};
 use super::{Flaw, Report, Run, TIME_FILE};
+use crate::old_files::copy;
 
 /// Longest delay of a message without faults. Unit: milliseconds.
 pub(super) const NORMAL: u64 = 4;
@@ -471,30 +473,14 @@ fn copy_at_rest(from: &Path, to: &Path) {
 type Stamps = BTreeMap<PathBuf, (u64, Option<std::time::SystemTime>)>;
 
 fn stamps(dir: &Path) -> Stamps {
-    let mut all = Stamps::new();
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let path = entry.path();
-        if path.is_dir() {
-            all.extend(stamps(&path));
-        }
-        if let Ok(meta) = entry.metadata() {
-            all.insert(path, (meta.len(), meta.modified().ok()));
-        }
-    }
-    all
+    let stamp = |entry: walkdir::DirEntry| {
+        let meta = entry.metadata().ok()?;
+        Some((entry.into_path(), (meta.len(), meta.modified().ok())))
+    };
+    WalkDir::new(dir).min_depth(1).into_iter().flatten().filter_map(stamp).collect()
 }
 
+/// Copies a folder. A missing one gives an empty one.
 pub(super) fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(from).into_iter().flatten() {
-        let entry = entry?;
-        let path = entry.path();
-        let target = to.join(entry.file_name());
-        if path.is_dir() {
-            copy_tree(&path, &target)?;
-        } else {
-            fs::copy(&path, &target)?;
-        }
-    }
-    Ok(())
+    if from.exists() { copy(from, to) } else { fs::create_dir_all(to) }
 }

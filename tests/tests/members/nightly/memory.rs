@@ -10,6 +10,7 @@ use bytes::Bytes;
 use kelson_api::etcdserverpb as pb;
 use kelson_api::mvccpb::KeyValue;
 use kelson_testkit::member::Member;
+use kelson_testkit::tree::files_below;
 use kelson_testkit::{TIMEOUT, eventually};
 use kelson_tests::binaries::kelson_binary;
 use kelson_tests::metrics::{highest_memory, memory, metrics};
@@ -35,9 +36,7 @@ fn kv(server: &Member) -> KvClient<Channel> {
 
 /// Skips the files that the member deletes meanwhile.
 fn evict_from_page_cache(path: &Path) {
-    if let Ok(entries) = fs::read_dir(path) {
-        entries.flatten().for_each(|entry| evict_from_page_cache(&entry.path()));
-    } else if let Ok(file) = fs::File::open(path) {
+    for file in files_below(path).iter().flat_map(fs::File::open) {
         fadvise(file, 0, None, Advice::DontNeed).expect("advice to the kernel");
     }
 }

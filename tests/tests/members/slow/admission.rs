@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use kelson_testkit::cluster::{CALM, Cluster, followers_of};
 use kelson_testkit::eventually;
 use kelson_testkit::http::http_ok;
-use kelson_tests::tools::{Said, copy_dir, kelson};
+use kelson_tests::tools::{Said, copy_dir, files, kelson};
 use kelson_tests::{run, start};
 
 pub(crate) fn command(line: &str) -> Said {
@@ -234,22 +234,15 @@ fn a_member_of_an_earlier_restore_of_the_same_snapshot_ends_nobody() {
 
 #[test]
 fn a_copy_without_empty_files_starts() {
-    fn remove_empty(dir: &std::path::Path) {
-        for path in fs::read_dir(dir).expect("listed").map(|entry| entry.expect("read").path()) {
-            if path.is_dir() {
-                remove_empty(&path);
-            } else if path.metadata().expect("read").len() == 0 {
-                fs::remove_file(path).expect("removed");
-            }
-        }
-    }
     let mut cluster = start::cluster(1, &[]);
     ctl(&cluster, 0, "put key 1");
     save(&cluster, "snapshot");
     wipe(&mut cluster, 0);
     // A restored member has no log from which it could rebuild its state.
     restore(&cluster, 0, "snapshot", cluster.data_dir(0));
-    remove_empty(&cluster.data_dir(0));
+    for (path, _) in files(&cluster.data_dir(0)).iter().filter(|(_, bytes)| bytes.is_empty()) {
+        fs::remove_file(path).expect("removed");
+    }
     cluster.spawn(0);
     assert_eq!(ctl(&cluster, 0, "get key"), "key\n1\n");
 }

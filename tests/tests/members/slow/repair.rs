@@ -75,15 +75,10 @@ fn set_aside(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
         .expect("a list")
 }
 
-fn paths(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    entries.flat_map(|path| if path.is_dir() { paths(&path) } else { vec![path] }).collect()
-}
-
 /// Harms the longest file of a kind.
 fn harm(cluster: &Cluster, member: usize, kind: &str, harm: Harm) {
     let len = |path: &PathBuf| path.metadata().map_or(0, |about| about.len());
-    let mut all = paths(&state(cluster, member));
+    let mut all = tools::files_below(&state(cluster, member));
     all.retain(|path| path.to_string_lossy().contains(kind));
     let path = all.into_iter().max_by_key(len).unwrap_or_else(|| panic!("no file {kind}"));
     let file = fs::File::options().read(true).write(true).open(&path).expect("it opens");
