@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use serde_json::Value;
+use cargo_metadata::{Message, Metadata, MetadataCommand};
 
 /// The version of all crates of the workspace.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -56,11 +56,12 @@ fn built_server(command: &mut Command) -> Result<PathBuf, String> {
     if !output.status.success() {
         return Err(format!("cargo build ended with {}", output.status));
     }
-    let messages = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
-    let mut servers = messages.map_while(Result::ok).filter(|message| {
-        message["target"]["name"] == "kelson" && message["profile"]["test"] == false
+    let server = Message::parse_stream(&output.stdout[..]).find_map(|message| match message {
+        Ok(Message::CompilerArtifact(it)) if it.target.name == "kelson" && !it.profile.test => {
+            it.executable.map(PathBuf::from)
+        }
+        _ => None,
     });
-    let server = servers.find_map(|message| message["executable"].as_str().map(PathBuf::from));
     server.ok_or_else(|| "cargo build names no binary `kelson`".to_owned())
 }
 
@@ -69,6 +70,13 @@ pub(crate) fn server(flag: Option<&str>) -> Result<PathBuf, String> {
     let named = flag.map(PathBuf::from).or_else(|| std::env::var_os("KELSON_BIN").map(Into::into));
     let Some(path) = named else { return build(&[]) };
     path.canonicalize().map_err(|e| format!("the server under test, {}: {e}", path.display()))
+}
+
+/// What `cargo metadata` says with these options.
+pub(crate) fn metadata(options: &[&str]) -> Result<Metadata, String> {
+    let options = Vec::from_iter(options.iter().map(ToString::to_string));
+    let metadata = MetadataCommand::new().current_dir(root()).other_options(options).exec();
+    metadata.map_err(|error| error.to_string())
 }
 
 pub(crate) fn cargo() -> Command {

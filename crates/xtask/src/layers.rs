@@ -7,12 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use cargo_metadata::{DependencyKind, Metadata};
 use kelson_testkit::tree::files_below;
-use serde_json::Value;
 use syn::visit::{self, Visit};
 
-use crate::binaries::{cargo, root};
-use crate::peers::capture;
+use crate::binaries::{metadata, root};
 
 /// The path of a module or an item inside its crate.
 type Name = Vec<String>;
@@ -36,10 +35,14 @@ const APART: (&str, &str) = ("kelson-raft", "kelson-etcd-files");
 const OPENRAFT_USERS: [&str; 3] = ["kelson-raft", "kelson-migration", "workspace-hack"];
 
 pub(crate) fn run() -> Result<(), String> {
-    let text = capture(cargo().args(["metadata", "--no-deps", "--format-version=1"]))?;
-    let metadata: Value =
-        serde_json::from_str(&text).map_err(|e| format!("cargo metadata: {e}"))?;
-    let mut wrong = forbidden_dependencies(&metadata);
+    let metadata = metadata(&["--no-deps"])?;
+    let mut wrong = Vec::new();
+    for package in &metadata.packages {
+        // The dependencies of tests are free.
+        let used = package.dependencies.iter().filter(|it| it.kind != DependencyKind::Development);
+        let forbidden = used.filter(|used| !may_depend(&package.name, &used.name));
+        wrong.extend(forbidden.map(|used| format!("{} depends on {}", package.name, used.name)));
+    }
     for source in sources(&metadata) {
         let name = source.strip_prefix(root()).unwrap_or(&source).display();
         wrong.extend(check(&source)?.into_iter().map(|line| format!("{name}: {line}")));
@@ -47,33 +50,18 @@ pub(crate) fn run() -> Result<(), String> {
     if wrong.is_empty() { Ok(()) } else { Err(format!("\n  {}", wrong.join("\n  "))) }
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-/// Returns a line for each dependency that the order of the crates forbids. Those of tests are free.
-fn forbidden_dependencies(metadata: &Value) -> Vec<String> {
+/// Whether the order of the crates allows this dependency.
+fn may_depend(name: &str, used: &str) -> bool {
     let place = |name: &str| CRATES.iter().position(|listed| *listed == name);
-    let mut wrong = Vec::new();
-    for package in items(&metadata["packages"]) {
-        let name = package["name"].as_str().unwrap_or_default();
-        let dependencies = items(&package["dependencies"]).filter(|it| it["kind"] != "dev");
-        for used in dependencies.filter_map(|it| it["name"].as_str()) {
-            if place(name).zip(place(used)).is_some_and(|(own, other)| other > own)
-                || (name, used) == APART
-                || (used.starts_with("openraft") && !OPENRAFT_USERS.contains(&name))
-            {
-                wrong.push(format!("{name} depends on {used}"));
-            }
-        }
-    }
-    wrong
+    place(name).zip(place(used)).is_none_or(|(own, other)| other <= own)
+        && (name, used) != APART
+        && (!used.starts_with("openraft") || OPENRAFT_USERS.contains(&name))
 }
 
 /// The folders of all libraries and binaries of the workspace.
-fn sources(metadata: &Value) -> BTreeSet<PathBuf> {
-    let targets = items(&metadata["packages"]).flat_map(|it| items(&it["targets"]));
-    let tops = targets.filter_map(|target| target["src_path"].as_str().map(PathBuf::from));
+fn sources(metadata: &Metadata) -> BTreeSet<PathBuf> {
+    let targets = metadata.packages.iter().flat_map(|package| &package.targets);
+    let tops = targets.map(|target| PathBuf::from(&target.src_path));
     let is_source = |top: &PathBuf| top.ends_with("src/lib.rs") || top.ends_with("src/main.rs");
     let is_binary = |top: &PathBuf| top.ends_with("main.rs") && top.iter().any(|it| it == "bin");
     let tops = tops.filter(|top| is_source(top) || is_binary(top));
@@ -315,17 +303,11 @@ mod tests {
 
     #[test]
     fn a_crate_may_depend_on_earlier_ones_only() {
-        let is_allowed = |package: &str, used: &str, kind: Option<&str>| {
-            let dependencies = [serde_json::json!({ "name": used, "kind": kind })];
-            let packages = [serde_json::json!({ "name": package, "dependencies": dependencies })];
-            forbidden_dependencies(&serde_json::json!({ "packages": packages })).is_empty()
-        };
-        assert!(is_allowed("kelson-migration", "kelson-raft", None));
-        assert!(is_allowed("kelson-migration", "openraft", None));
-        assert!(is_allowed("kelson-raft", "kelson-member", Some("dev")));
-        assert!(!is_allowed("kelson-raft", "kelson-migration", None));
-        assert!(!is_allowed("kelson-raft", "kelson-etcd-files", None));
-        assert!(!is_allowed("kelson-member", "openraft", None));
+        assert!(may_depend("kelson-migration", "kelson-raft"));
+        assert!(may_depend("kelson-migration", "openraft"));
+        assert!(!may_depend("kelson-raft", "kelson-migration"));
+        assert!(!may_depend("kelson-raft", "kelson-etcd-files"));
+        assert!(!may_depend("kelson-member", "openraft"));
     }
 
     #[test]

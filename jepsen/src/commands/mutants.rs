@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use cargo_metadata::Message;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::sys;
@@ -125,17 +126,15 @@ fn built(
         return Err(format!("the tests cannot be built: {}", built.status));
     }
     let mut found = BTreeMap::new();
-    for line in String::from_utf8_lossy(&built.stdout).lines() {
-        let Ok(message) = serde_json::from_str::<serde_json::Value>(line) else { continue };
-        let target = &message["target"];
-        let binary = &message["executable"];
-        if let (Some(name), Some(path)) = (target["name"].as_str(), binary.as_str()) {
+    for message in Message::parse_stream(&built.stdout[..]) {
+        if let Ok(Message::CompilerArtifact(built)) = message
+            && let Some(path) = built.executable
+        {
             // The golden scripts run through the `golden` binary, which accepts names of scripts;
             // the test of the same name always runs all of them.
-            let kind = target["kind"][0].as_str().unwrap_or_default();
-            let is_own_test = kind != "test" && message["profile"]["test"] == true;
-            let kind = if is_own_test { "own" } else { kind };
-            found.insert(format!("{prefix}{kind}/{name}"), PathBuf::from(path));
+            let own_or_bin = if built.profile.test { "own" } else { "bin" };
+            let kind = if built.target.is_test() { "test" } else { own_or_bin };
+            found.insert(format!("{prefix}{kind}/{}", built.target.name), path.into());
         }
     }
     Ok(found)

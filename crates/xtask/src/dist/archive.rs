@@ -3,7 +3,6 @@
 
 use std::borrow::Cow;
 use std::io::{self, Write};
-use std::process::{Command, Stdio};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -122,29 +121,10 @@ pub(super) fn gzip(bytes: &[u8]) -> Result<Vec<u8>, String> {
         .map_err(|error| format!("gzip: {error}"))
 }
 
-/// Gives the bytes to a command and returns its output.
-pub(super) fn filter(command: &mut Command, bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let name = command.get_program().to_string_lossy().into_owned();
-    let failed = |e| format!("run {name}: {e}");
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(failed)?;
-    let mut input = child.stdin.take().ok_or_else(|| format!("{name} has no standard input"))?;
-    let output = std::thread::scope(|scope| {
-        // Both pipes are in use at the same time, because the output begins before the input ends.
-        let writer = scope.spawn(move || input.write_all(bytes));
-        let output = child.wait_with_output().map_err(failed)?;
-        let written = writer.join().map_err(|_| format!("the writer to {name} panicked"))?;
-        written.map_err(failed)?;
-        Ok::<_, String>(output)
-    })?;
-    if output.status.success() {
-        Ok(output.stdout)
-    } else {
-        Err(format!("{name} ended with {}", output.status))
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
 
     fn sample() -> Vec<Entry<'static>> {

@@ -1,14 +1,17 @@
 //! The crates that the binary consists of: a bill of materials in the format CycloneDX, and their
-//! license texts, which have to come with the binary.
+//! license texts, which have to come with the binary. cargo-cyclonedx and cargo-about would have to be
+//! installed first, and the lists must also name the libraries of the toolchain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
+use cargo_metadata::{DependencyKind, NodeDep, PackageId};
 use serde_json::{Value, json};
+use walkdir::WalkDir;
 
-use crate::binaries::root;
+use super::read;
+use crate::binaries::{cargo, metadata, root};
 use crate::peers::capture;
 
 /// All crates that are linked into the binary, by their references.
@@ -24,7 +27,7 @@ pub(super) struct Crate {
     is_published: bool,
     checksum: Option<String>,
     /// The references of the crates that it uses.
-    uses: Vec<String>,
+    uses: BTreeSet<String>,
 }
 
 /// The libraries of the binary that cargo does not know of.
@@ -51,8 +54,9 @@ pub(super) fn source_directories(crates: &Crates) -> BTreeSet<PathBuf> {
 /// Finds the crates that a build for this target needs. Downloads them if they are missing.
 pub(super) fn linked(triple: &str) -> Result<Crates, String> {
     // `cargo tree` knows which features this binary needs, and `cargo metadata` everything else.
-    let mut tree = cargo(&["tree", "--package", "kelson", "--edges", "normal,no-proc-macro"]);
-    let tree = capture(tree.args(["--prefix", "none", "--target", triple]))?;
+    let mut tree = cargo();
+    tree.args(["tree", "--locked", "--package=kelson", "--edges=normal,no-proc-macro"]);
+    let tree = capture(tree.args(["--prefix=none", "--target", triple]).current_dir(root()))?;
     let selected: BTreeSet<String> = tree
         .lines()
         .filter_map(|line| {
@@ -60,75 +64,33 @@ pub(super) fn linked(triple: &str) -> Result<Crates, String> {
             Some(Crate::reference(name, rest.split(' ').next()?))
         })
         .collect();
-    let mut metadata = cargo(&["metadata", "--format-version", "1", "--filter-platform", triple]);
-    let metadata: Value = serde_json::from_str(&capture(&mut metadata)?)
-        .map_err(|e| format!("output of cargo metadata: {e}"))?;
-    let lock = root().join("Cargo.lock");
-    let lock = fs::read_to_string(&lock).map_err(|e| format!("read {}: {e}", lock.display()))?;
-    let found = collect(&metadata, &selected, &checksums(&lock));
+    let metadata = metadata(&["--locked", "--filter-platform", triple])?;
+    let checksums = checksums(&read(&root().join("Cargo.lock"))?);
+    let reference =
+        |id: &PackageId| Crate::reference(&metadata[id].name, &metadata[id].version.to_string());
+    let is_normal =
+        |used: &&NodeDep| used.dep_kinds.iter().any(|it| it.kind == DependencyKind::Normal);
+    let mut found = Crates::new();
+    let nodes = metadata.resolve.iter().flat_map(|resolve| &resolve.nodes);
+    for node in nodes.filter(|node| selected.contains(&reference(&node.id))) {
+        let package = &metadata[&node.id];
+        let uses = node.deps.iter().filter(is_normal).map(|used| reference(&used.pkg));
+        let one = Crate {
+            name: package.name.to_string(),
+            version: package.version.to_string(),
+            // Old crates write a slash for "or".
+            license: package.license.as_ref().map(|license| license.replace('/', " OR ")),
+            directory: package.manifest_path.parent().map(Into::into).unwrap_or_default(),
+            is_published: package.source.is_some(),
+            checksum: checksums.get(&reference(&node.id)).cloned(),
+            uses: uses.filter(|used| selected.contains(used)).collect(),
+        };
+        found.insert(reference(&node.id), one);
+    }
     match selected.iter().find(|reference| !found.contains_key(*reference)) {
         Some(missing) => Err(format!("cargo metadata does not know {missing}")),
         None => Ok(found),
     }
-}
-
-fn cargo(arguments: &[&str]) -> Command {
-    let mut command = Command::new("cargo");
-    command.args(arguments).arg("--locked").current_dir(root());
-    command
-}
-
-/// The details of the selected crates from the output of `cargo metadata`.
-fn collect(
-    metadata: &Value,
-    selected: &BTreeSet<String>,
-    checksums: &BTreeMap<String, String>,
-) -> Crates {
-    let text = |value: &Value| value.as_str().map(str::to_string);
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let mut references = BTreeMap::new();
-    let mut crates = BTreeMap::new();
-    for package in list(&metadata["packages"]) {
-        let (Some(id), Some(name), Some(version), Some(manifest)) = (
-            text(&package["id"]),
-            text(&package["name"]),
-            text(&package["version"]),
-            text(&package["manifest_path"]),
-        ) else {
-            continue;
-        };
-        let reference = Crate::reference(&name, &version);
-        references.insert(id, reference.clone());
-        if !selected.contains(&reference) {
-            continue;
-        }
-        let found = Crate {
-            name,
-            version,
-            // Old crates write a slash for "or".
-            license: text(&package["license"]).map(|license| license.replace('/', " OR ")),
-            directory: Path::new(&manifest).parent().map(Path::to_path_buf).unwrap_or_default(),
-            is_published: !package["source"].is_null(),
-            checksum: checksums.get(&reference).cloned(),
-            uses: Vec::new(),
-        };
-        crates.insert(reference, found);
-    }
-    for node in list(&metadata["resolve"]["nodes"]) {
-        let reference = text(&node["id"]).and_then(|id| references.get(&id).cloned());
-        let Some(user) = reference.and_then(|reference| crates.get_mut(&reference)) else {
-            continue;
-        };
-        let is_normal = |dependency: &Value| {
-            list(&dependency["dep_kinds"]).iter().any(|kind| kind["kind"].is_null())
-        };
-        let used = list(&node["deps"]).into_iter().filter(is_normal);
-        let used =
-            used.filter_map(|dependency| references.get(dependency["pkg"].as_str()?).cloned());
-        user.uses = used.filter(|reference| selected.contains(reference)).collect();
-        user.uses.sort();
-    }
-    crates
 }
 
 /// The checksums in Cargo.lock, by the references of the crates.
@@ -213,7 +175,7 @@ pub(super) fn licenses(crates: &Crates, toolchain: &Toolchain) -> Result<String,
     let mut without = BTreeSet::new();
     for found in crates.values().filter(|found| found.is_published) {
         let title = format!("{} {}", found.name, found.version);
-        let texts = license_texts(&found.directory, 3)?;
+        let texts = license_texts(&found.directory)?;
         if texts.is_empty() {
             let license = found.license.as_deref().unwrap_or("unknown license");
             without.insert(format!("{title}: {license}"));
@@ -250,19 +212,17 @@ pub(super) fn licenses(crates: &Crates, toolchain: &Toolchain) -> Result<String,
     Ok(page)
 }
 
-/// The license texts in a directory, and `depth` levels below it: there are those of C libraries.
-fn license_texts(directory: &Path, depth: usize) -> Result<Vec<String>, String> {
+/// The license texts in a directory, and three levels below it: there are those of C libraries.
+fn license_texts(directory: &Path) -> Result<Vec<String>, String> {
     const NAMES: [&str; 6] = ["license", "licence", "copying", "copyright", "notice", "unlicense"];
-    let failed = |e| format!("read {}: {e}", directory.display());
     let mut texts = Vec::new();
-    for entry in fs::read_dir(directory).map_err(failed)? {
-        let path = entry.map_err(failed)?.path();
+    for entry in WalkDir::new(directory).max_depth(4) {
+        let path = entry.map_err(|error| error.to_string())?.into_path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-        if path.is_dir() {
-            if depth > 0 {
-                texts.extend(license_texts(&path, depth - 1)?);
-            }
-        } else if NAMES.iter().any(|start| name.starts_with(start)) && !name.ends_with(".rs") {
+        if path.is_file()
+            && NAMES.iter().any(|start| name.starts_with(start))
+            && !name.ends_with(".rs")
+        {
             let bytes = fs::read(&path).map_err(|e| format!("read {}: {e}", path.display()))?;
             texts.push(String::from_utf8_lossy(&bytes).replace("\r\n", "\n"));
         }
@@ -275,61 +235,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_lists_have_the_libraries_of_the_toolchain() {
+    fn both_lists_have_the_crates_of_the_binary_and_the_libraries_of_the_toolchain() {
         let toolchain = Toolchain { c_library: "glibc 2.36".into(), rust: "1.90.1".into() };
-        let version = env!("CARGO_PKG_VERSION");
-        let kelson = json!({ "id": "", "name": "kelson", "version": version, "manifest_path": "" });
-        let selected = [Crate::reference("kelson", version)].into();
-        let crates = collect(&json!({ "packages": [kelson] }), &selected, &BTreeMap::new());
+        let crates = linked(&super::super::Target::choose(None).expect("a target").triple);
+        let crates = crates.expect("the crates");
         let bill = bill_of_materials(&crates, &toolchain, "now").expect("a bill");
         let bill: Value = serde_json::from_str(&bill).expect("JSON");
         let components = bill["components"].as_array().expect("a list");
-        for (name, version, license) in
-            [("glibc", "2.36", "LGPL-2.1-or-later"), ("rust-std", "1.90.1", "MIT OR Apache-2.0")]
-        {
-            let found = components.iter().find(|it| it["name"] == name).expect(name);
+        let named = |name: &str| components.iter().find(|it| it["name"] == name);
+        for (name, version, license) in [
+            ("glibc", "2.36", "LGPL-2.1-or-later"),
+            ("rust-std", "1.90.1", "MIT OR Apache-2.0"),
+            // Its manifest has a slash.
+            ("fs2", "0.4.3", "MIT OR Apache-2.0"),
+        ] {
+            let found = named(name).expect(name);
             assert_eq!(found["version"], version);
             assert_eq!(found["licenses"][0]["expression"], license);
         }
-        let page = licenses(&crates, &toolchain).expect("a page");
+        let fs2 = named("fs2").expect("sled uses it");
+        assert_eq!(fs2["purl"], "pkg:cargo/fs2@0.4.3");
+        assert_eq!(fs2["hashes"][0]["content"].as_str().map(str::len), Some(64));
         assert!(
-            page.contains("library of Rust 1.90.1") && page.contains("GNU C library"),
-            "{page}"
+            crates.values().any(|it| it.name == "sled" && it.uses.contains("pkg:cargo/fs2@0.4.3"))
         );
-    }
-
-    #[test]
-    fn crates_have_their_checksums_licenses_and_dependencies() {
-        let lock = "version = 4\n\n[[package]]\nname = \"a\"\nversion = \"1.0.0\"\n\
-                    checksum = \"0123\"\n\n[[package]]\nname = \"kelson\"\nversion = \"0.1.0\"\n";
-        let sums = checksums(lock);
-        assert_eq!(sums.len(), 1);
-        let package = |name: &str, version: &str, source: Value| {
-            json!({ "id": name, "name": name, "version": version, "source": source,
-                    "license": "MIT/Apache-2.0", "manifest_path": format!("/src/{name}/Cargo.toml") })
-        };
-        let dependency =
-            |name: &str, kind: Value| json!({ "pkg": name, "dep_kinds": [{ "kind": kind }] });
-        let metadata = json!({
-            "packages": [
-                package("kelson", "0.1.0", Value::Null),
-                package("a", "1.0.0", "registry".into()),
-                package("build-tool", "2.0.0", "registry".into()),
-            ],
-            "resolve": { "nodes": [{ "id": "kelson", "deps": [
-                dependency("a", Value::Null), dependency("build-tool", "build".into()),
-            ] }] },
-        });
-        let selected = ["pkg:cargo/kelson@0.1.0", "pkg:cargo/a@1.0.0"].map(str::to_string).into();
-        let crates = collect(&metadata, &selected, &sums);
-        assert_eq!(crates.len(), 2);
-        assert_eq!(crates["pkg:cargo/kelson@0.1.0"].uses, ["pkg:cargo/a@1.0.0"]);
-        let library = component("pkg:cargo/a@1.0.0", &crates["pkg:cargo/a@1.0.0"], "library");
-        let expected = json!({
-            "type": "library", "bom-ref": "pkg:cargo/a@1.0.0", "name": "a", "version": "1.0.0",
-            "purl": "pkg:cargo/a@1.0.0", "licenses": [{ "expression": "MIT OR Apache-2.0" }],
-            "hashes": [{ "alg": "SHA-256", "content": "0123" }],
-        });
-        assert_eq!(library, expected);
+        assert_eq!(named("cc"), None, "only the build needs it");
+        let page = licenses(&crates, &toolchain).expect("a page");
+        for text in ["library of Rust 1.90.1", "GNU C library", "fs2 0.4.3"] {
+            assert!(page.contains(text), "{text}");
+        }
     }
 }

@@ -1,9 +1,9 @@
 //! The package for Debian and Ubuntu. It takes the place of Debian's packages of etcd, with the
 //! same paths, user and service; `crates/cli/dist/debian` has its scripts.
 
-use std::process::Command;
+use md5::{Digest, Md5};
 
-use super::archive::{Content, Entry, ar, filter, gzip, tar, with_parents};
+use super::archive::{Content, Entry, ar, gzip, tar, with_parents};
 use super::{BINARIES, Release, manual};
 
 pub(super) fn file_name(release: &Release) -> String {
@@ -18,7 +18,7 @@ pub(super) fn package(release: &Release) -> Result<Vec<u8>, String> {
     let control = release.template("debian/control")?.replace("@SIZE@", &kilobytes.to_string());
     let mut controls = vec![
         Entry::file("control", 0o644, control.into_bytes()),
-        Entry::file("md5sums", 0o644, md5sums(&files)?.into_bytes()),
+        Entry::file("md5sums", 0o644, md5sums(&files).into_bytes()),
     ];
     for script in ["postinst", "postrm", "prerm"] {
         let text = release.template(&format!("debian/{script}"))?;
@@ -57,7 +57,7 @@ fn files(release: &Release) -> Result<Vec<Entry<'_>>, String> {
 }
 
 /// The checksums by which `dpkg --verify` finds changed files.
-fn md5sums(files: &[Entry<'_>]) -> Result<String, String> {
+fn md5sums(files: &[Entry<'_>]) -> String {
     let mut lines = String::new();
     for file in files {
         let bytes = match &file.content {
@@ -67,16 +67,16 @@ fn md5sums(files: &[Entry<'_>]) -> Result<String, String> {
                 files.iter().find(|file| file.path == *target).map_or(&[][..], Entry::bytes)
             }
         };
-        let output = filter(&mut Command::new("md5sum"), bytes)?;
-        let output = String::from_utf8_lossy(&output);
-        let sum = output.split(' ').next().unwrap_or_default();
+        let sum = hex::encode(Md5::digest(bytes));
         lines.push_str(&format!("{sum}  {}\n", file.path));
     }
-    Ok(lines)
+    lines
 }
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
 
     #[test]

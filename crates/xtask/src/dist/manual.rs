@@ -63,12 +63,8 @@ mod tests {
     fn help_is_shown_as_it_is() {
         let help = "  --name 'default'\n    a \\ and a \u{2026}\n.hidden\n";
         let page = page("etcd", "serve", help, "2026-12-31", "0.1.0");
-        let shown = super::super::archive::filter(
-            Command::new("sh")
-                .args(["-c", "command -v nroff >/dev/null || exec cat; exec nroff -man -Tutf8"]),
-            page.as_bytes(),
-        );
-        let shown = String::from_utf8(shown.expect("shown")).expect("text");
+        let script = r#"command -v nroff >/dev/null || nroff() { cat; }; printf %s "$0" | nroff -man -Tutf8"#;
+        let shown = capture(Command::new("sh").args(["-c", script, &page])).expect("shown");
         if shown.starts_with(".TH") {
             assert!(shown.contains("\n\\&.hidden\n") && shown.contains("\\-\\-name"), "{shown}");
         } else {

@@ -12,7 +12,6 @@ mod image;
 mod manual;
 mod tarball;
 
-use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -133,12 +132,14 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
     };
     let binary = binary::read(target, &path)?;
     let time = git(&["log", "-1", "--format=%ct"])?;
+    let time: u64 = time.parse().map_err(|e| format!("time of the commit {time:?}: {e}"))?;
+    let date = chrono::DateTime::from_timestamp(time.cast_signed(), 0).unwrap_or_default();
     let release = Release {
         path,
         revision,
-        time: time.parse().map_err(|e| format!("time of the commit {time:?}: {e}"))?,
-        date: commit_date("%Y-%m-%dT%H:%M:%SZ")?,
-        long_date: commit_date("%a, %d %b %Y %H:%M:%S +0000")?,
+        time,
+        date: date.format("%FT%TZ").to_string(),
+        long_date: date.format("%a, %d %b %Y %T +0000").to_string(),
         license: read(&root().join("LICENSE"))?,
         libraries: crates::licenses(&crates, &binary.toolchain)?,
         authorities: Authorities::read(),
@@ -187,21 +188,12 @@ pub(crate) fn write_checksums(folder: &Path) -> Result<(), String> {
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("writing to memory cannot fail");
-        text
-    })
-}
-
-/// The time of the commit in UTC.
-fn commit_date(format: &str) -> Result<String, String> {
-    git(&["log", "-1", "--format=%cd", &format!("--date=format-local:{format}")])
+    hex::encode(Sha256::digest(bytes))
 }
 
 pub(crate) fn git(arguments: &[&str]) -> Result<String, String> {
     let mut git = Command::new("git");
-    // `format-local` shows times in this zone.
-    git.args(arguments).env("TZ", "UTC").current_dir(root());
+    git.args(arguments).current_dir(root());
     Ok(capture(&mut git)?.trim().to_string())
 }
 

@@ -213,7 +213,7 @@ fn parse(script: &str) -> Result<Vec<Step>, String> {
             ends_hold = true;
             continue;
         }
-        let mut words = split(line).into_iter();
+        let mut words = shlex::split(line).ok_or_else(|| at("a quote is open"))?.into_iter();
         let mark = words.next().unwrap_or_default();
         let (each, mark) = match mark.strip_prefix("each") {
             Some(rest) => (true, rest),
@@ -274,33 +274,6 @@ fn formats(step: Step, each: bool) -> Vec<Step> {
         step
     };
     FORMATS.into_iter().map(in_format).collect()
-}
-
-/// Splits a line at spaces. Double quotes enclose a word with spaces or an empty word.
-fn split(line: &str) -> Vec<String> {
-    let mut words = Vec::new();
-    let mut word = String::new();
-    let mut quoted = false;
-    let mut started = false;
-    for c in line.chars() {
-        match c {
-            '"' => (quoted, started) = (!quoted, true),
-            ' ' if !quoted => {
-                if started {
-                    words.push(std::mem::take(&mut word));
-                }
-                started = false;
-            }
-            other => {
-                word.push(other);
-                started = true;
-            }
-        }
-    }
-    if started {
-        words.push(word);
-    }
-    words
 }
 
 /// The directory of the etcd binaries, and the etcdctl to use.

@@ -82,10 +82,8 @@ mod tests {
 
     #[test]
     fn plain_cargo_test_takes_each_crate_of_the_product() {
-        let words = ["metadata", "--no-deps", "--format-version=1"];
-        let text = crate::peers::capture(cargo().args(words).current_dir(binaries::root()));
-        let all: serde_json::Value = serde_json::from_str(&text.expect("metadata")).expect("JSON");
-        let defaults = all["workspace_default_members"].to_string();
+        let all = binaries::metadata(&["--no-deps"]).expect("metadata");
+        let defaults = format!("{:?}", all.workspace_default_members);
         for entry in binaries::root().join("crates").read_dir().expect("the crates").flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_product = !["testkit", "workspace-hack", "xtask"].contains(&&name[..]);
