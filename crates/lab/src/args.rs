@@ -5,7 +5,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
 use super::command::LabCommand;
-use super::drill_names::DrillOptions;
+use super::drill_names::{Drill, DrillOptions};
 
 /// Default directory of a lab.
 const DIR: &str = "kelson-lab";
@@ -25,6 +25,7 @@ const BASE_PORT_MAX: u16 = 64_000;
 /// The flags without a value, and those with one.
 const SWITCHES: [&str; 3] = ["tls", "reset", "plain"];
 const VALUES: [&str; 4] = ["dir", "members", "base-port", "server-bin"];
+const DRILL_VALUES: [&str; 2] = ["dir", "base-port"];
 
 /// The text of `kelson lab --help`.
 pub(crate) const HELP: &str = "\
@@ -145,29 +146,24 @@ pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
         options.server_flags = server_flags.map(checked_server_flags).transpose()?;
         return Ok(LabInvocation::Start(options));
     };
-    let rest: Vec<String> = rest.get_many("").into_iter().flatten().cloned().collect();
     if word == "drill" {
-        if rest.iter().any(|word| matches!(word.as_str(), "-h" | "--help")) {
-            return Ok(LabInvocation::Help);
+        for flag in DRILL_VALUES {
+            let mut values = rest.get_many::<String>(flag).into_iter().flatten();
+            values.try_for_each(|value| set_value(&mut options, &format!("--{flag}"), value))?;
         }
-        let parts = |word: &String| if word.starts_with("--") { 2 } else { 1 };
-        let mut words = rest.iter().flat_map(|word| word.splitn(parts(word), '='));
-        let mut others = Vec::new();
-        let mut dir = found.contains_id("dir").then(|| options.dir.clone());
-        while let Some(word) = words.next() {
-            match word {
-                "--dir" => dir = Some(words.next().ok_or("--dir needs a directory")?.to_owned()),
-                "--base-port" => set_value(&mut options, word, words.next().unwrap_or_default())?,
-                _ => others.push(word.to_owned()),
-            }
-        }
-        let drills = DrillOptions::parse(dir, &others)?;
-        let drills = DrillOptions { base_port: options.base_port, ..drills };
+        let drills = DrillOptions {
+            drills: Drill::named(rest.get_many::<String>("names").into_iter().flatten())?,
+            json: rest.get_flag("json"),
+            keep: rest.get_flag("keep"),
+            dir: (found.contains_id("dir") || rest.contains_id("dir")).then_some(options.dir),
+            base_port: options.base_port,
+        };
         return match starting {
             Some(flag) => Err(format!("{flag} starts a lab; a drill starts its own")),
             None => Ok(LabInvocation::Drill(drills)),
         };
     }
+    let rest: Vec<String> = rest.get_many("").into_iter().flatten().cloned().collect();
     let line = [vec![word.to_owned()], rest].concat().join(" ");
     LabCommand::parse(&line)?;
     match starting {
@@ -176,12 +172,18 @@ pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
     }
 }
 
-/// The commands are not known to clap, because a running lab reads the same ones from its input.
+/// The commands other than `drill` are not known to clap, because a running lab reads the same ones from its input.
 fn command() -> Command {
     let flag = |name| Arg::new(name).long(name).action(ArgAction::Append);
     let switch =
         |name| flag(name).num_args(0..=1).require_equals(true).default_missing_value("true");
+    let drill = Command::new("drill")
+        .args_override_self(true)
+        .arg(Arg::new("names").action(ArgAction::Append))
+        .args(["json", "keep"].map(|name| flag(name).action(ArgAction::SetTrue)))
+        .args(DRILL_VALUES.map(|name| flag(name).allow_hyphen_values(true)));
     Command::new("kelson lab")
+        .subcommand(drill)
         .no_binary_name(true)
         .disable_help_subcommand(true)
         .external_subcommand_value_parser(clap::value_parser!(String))
@@ -272,10 +274,14 @@ mod tests {
             parse_of("--dir x kill leader"),
             Ok(LabInvocation::Tell { dir: "x".into(), line: "kill leader".into() })
         );
-        let Ok(LabInvocation::Drill(drills)) = parse_of("--dir x drill restore --json") else {
+        let Ok(LabInvocation::Drill(drills)) = parse_of("--dir x drill zone-loss --json restore")
+        else {
             panic!("a drill");
         };
-        assert_eq!((drills.dir.as_deref(), drills.drills.len()), (Some("x"), 1));
+        assert_eq!((drills.dir.as_deref(), drills.json), (Some("x"), true));
+        assert_eq!(drills.drills, [Drill::ZoneLoss, Drill::Restore]);
+        assert_eq!(parse_of("drill"), Ok(LabInvocation::Drill(DrillOptions::default())));
+        assert_eq!(parse_of("drill --help"), Ok(LabInvocation::Help));
         assert_eq!(parse_of("--members 3 --help"), Ok(LabInvocation::Help));
         let last = Ok(LabInvocation::Tell { dir: "y".into(), line: "status".into() });
         assert_eq!(parse_of("--dir x --dir y status"), last);

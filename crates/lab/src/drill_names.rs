@@ -59,31 +59,20 @@ impl Drill {
         let found = ALL.iter().find(|(drill, ..)| *drill == self);
         found.map_or(("", ""), |(_, name, story)| (name, story))
     }
-}
 
-impl DrillOptions {
-    /// Parses the words after `drill`.
-    ///
-    /// # Errors
-    /// A message for the user.
-    pub(crate) fn parse(dir: Option<String>, words: &[String]) -> Result<Self, String> {
-        let mut options = Self { dir, ..Self::default() };
+    /// The drills that the words name.
+    pub(crate) fn named<'a>(words: impl Iterator<Item = &'a String>) -> Result<Vec<Self>, String> {
+        let mut drills = Vec::new();
         for word in words {
-            match word.as_str() {
-                "--json" => options.json = true,
-                "--keep" => options.keep = true,
-                "all" => options.drills.extend(ALL.iter().map(|(drill, ..)| *drill)),
-                name => {
-                    let known = ALL.iter().find(|(_, known, _)| *known == name);
-                    let (drill, ..) = known.ok_or_else(|| {
-                        let names: Vec<&str> = ALL.iter().map(|(_, name, _)| *name).collect();
-                        format!("there is no drill '{name}'; there are: all {}", names.join(" "))
-                    })?;
-                    options.drills.push(*drill);
-                }
+            let mut named =
+                ALL.iter().filter(|(_, name, _)| word == name || word == "all").peekable();
+            if named.peek().is_none() {
+                let names = ALL.map(|(_, name, _)| name).join(" ");
+                return Err(format!("there is no drill '{word}'; there are: all {names}"));
             }
+            drills.extend(named.map(|(drill, ..)| *drill));
         }
-        Ok(options)
+        Ok(drills)
     }
 }
 
@@ -99,14 +88,8 @@ mod tests {
 
     #[test]
     fn words_name_drills() {
-        let parse = |line: &str| {
-            let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-            DrillOptions::parse(None, &words)
-        };
-        assert_eq!(parse(""), Ok(DrillOptions::default()));
-        let options = parse("zone-loss --json restore").expect("two drills");
-        assert_eq!((options.drills, options.json), (vec![Drill::ZoneLoss, Drill::Restore], true));
-        assert_eq!(parse("all").expect("all").drills.len(), ALL.len());
+        let parse = |word: &str| Drill::named([word.to_owned()].iter());
+        assert_eq!(parse("all").expect("all").len(), ALL.len());
         let error = parse("zoneloss").expect_err("misspelled");
         assert!(error.contains("no drill 'zoneloss'") && error.contains(" zone-loss"), "{error}");
         for (_, name, _) in ALL {
