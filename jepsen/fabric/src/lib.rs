@@ -16,7 +16,7 @@ mod capture;
 mod names;
 mod sys;
 
-use std::collections::BinaryHeap;
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -71,38 +71,20 @@ struct Link {
 
 /// A delayed packet.
 struct DelayedPacket {
-    due: Instant,
-    sequence: u64,
     link: usize,
     to: usize,
     packet: Vec<u8>,
 }
 
-impl PartialEq for DelayedPacket {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-impl Eq for DelayedPacket {}
-impl PartialOrd for DelayedPacket {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl Ord for DelayedPacket {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        // Reversed, because `BinaryHeap` pops the greatest element and the earliest packet must
-        // come first.
-        (other.due, other.sequence).cmp(&(self.due, self.sequence))
-    }
-}
+/// Delayed packets by their time and sequence number.
+type DelayedPackets = BTreeMap<(Instant, u64), DelayedPacket>;
 
 struct Shared {
     slots: usize,
     links: Vec<Link>,
     tuns: Vec<std::fs::File>,
-    /// Delayed packets and the last sequence number. `LINK_BUFFER` limits the bytes per direction.
-    waiting: Mutex<(BinaryHeap<DelayedPacket>, u64)>,
+    /// The packets and the last sequence number. `LINK_BUFFER` limits the bytes per direction.
+    waiting: Mutex<(DelayedPackets, u64)>,
     wake: Condvar,
     capture: OnceLock<Capture>,
     names: OnceLock<NameServer>,
@@ -356,13 +338,10 @@ fn pass(shared: &Shared, from: usize, to: usize, packet: &[u8], rng: &mut Rng) {
             let mut waiting = shared.waiting.lock();
             waiting.1 += 1;
             let sequence = waiting.1;
-            waiting.0.push(DelayedPacket {
-                due,
-                sequence,
-                link: index,
-                to,
-                packet: packet.to_vec(),
-            });
+            waiting.0.insert(
+                (due, sequence),
+                DelayedPacket { link: index, to, packet: packet.to_vec() },
+            );
             shared.wake.notify_one();
         }
     }
@@ -403,7 +382,7 @@ fn release(shared: &Shared) {
         let held = {
             let mut waiting = shared.waiting.lock();
             loop {
-                match waiting.0.peek().map(|held| held.due) {
+                match waiting.0.keys().next().map(|(due, _)| *due) {
                     None => shared.wake.wait(&mut waiting),
                     Some(due) if due > Instant::now() => {
                         shared.wake.wait_until(&mut waiting, due);
@@ -411,7 +390,7 @@ fn release(shared: &Shared) {
                     Some(_) => break,
                 }
             }
-            waiting.0.pop().expect("peeked under the same lock")
+            waiting.0.pop_first().expect("seen under the same lock").1
         };
         shared.links[held.link].held.fetch_sub(held.packet.len(), Ordering::Relaxed);
         deliver(shared, held.to, &held.packet);

@@ -1,7 +1,7 @@
 //! Prints the steps of a run, and counts what has taken effect.
 
 use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use parking_lot::Mutex;
 
@@ -14,13 +14,8 @@ static STEPS: Mutex<String> = Mutex::new(String::new());
 
 /// Prints a step with the time of day in UTC, as the logs of the members have it.
 pub(super) fn say(text: impl AsRef<str>) {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let seconds = now.as_secs();
-    let millis = now.subsec_millis();
-    let hour = seconds / 3600 % 24;
-    let minute = seconds / 60 % 60;
-    let second = seconds % 60;
-    let line = format!("{hour:02}:{minute:02}:{second:02}.{millis:03} {}\n", text.as_ref());
+    let now = chrono::DateTime::<chrono::Utc>::from(SystemTime::now());
+    let line = format!("{} {}\n", now.format("%T%.3f"), text.as_ref());
     print!("{line}");
     STEPS.lock().push_str(&line);
 }

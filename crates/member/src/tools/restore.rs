@@ -55,8 +55,8 @@ pub enum RestoreError {
     /// The file does not match its digest.
     #[error(
         "expected sha256 {}, got {}: the file has changed since it was saved",
-        hex(expected),
-        hex(found)
+        hex::encode(expected),
+        hex::encode(found)
     )]
     WrongDigest {
         /// The digest at the end of the file.
@@ -76,10 +76,6 @@ pub enum RestoreError {
     /// The identity or the log cannot be written.
     #[error(transparent)]
     Seed(#[from] SeedError),
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Restores one member. `decompress` gets a directory for its file, which is removed in the end, and returns the
