@@ -1,8 +1,6 @@
 //! Tests of a build with failpoints through gofail's HTTP protocol: list, enable, count, disable,
 //! invalid requests, and a process that exits at a failpoint.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb::kv_client::KvClient;
@@ -16,16 +14,7 @@ use kelson_testkit::{TIMEOUT, free_port};
 mod process;
 
 fn ask(port: u16, method: &str, path: &str, body: &str) -> (u16, String) {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
-    stream.set_read_timeout(Some(TIMEOUT)).expect("a socket takes a timeout");
-    let length = body.len();
-    write!(stream, "{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}")
-        .expect("it takes the request");
-    let mut text = String::new();
-    stream.read_to_string(&mut text).expect("it answers");
-    let (head, body) = text.split_once("\r\n\r\n").expect("a head");
-    let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-    (status.expect("a status"), body.to_owned())
+    kelson_testkit::http::send(port, method, path, "", body)
 }
 
 fn put(server: &Member) -> Result<(), tonic::Status> {

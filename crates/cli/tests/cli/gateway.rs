@@ -1,12 +1,12 @@
 //! The JSON gateway of a running member, where golden scripts cannot test it: chunked bodies,
 //! WebSocket, clients that disconnect, limits and metrics.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use futures::{SinkExt, StreamExt};
 use kelson_testkit::TIMEOUT;
-use kelson_testkit::http::get;
+use kelson_testkit::http::{get, send};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
@@ -14,27 +14,9 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::process;
 
-/// Sends one request with a body. Returns the status and body of the response.
-fn post(port: u16, path: &str, headers: &str, body: &str) -> (u16, String) {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
-    let len = body.len();
-    let head = format!(
-        "POST {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}Content-Length: {len}\r\n\r\n"
-    );
-    stream.write_all(head.as_bytes()).expect("sent");
-    // The server may stop reading a body that is too large.
-    let _refused = stream.write_all(body.as_bytes());
-    let mut text = String::new();
-    stream.read_to_string(&mut text).expect("an answer");
-    let (head, body) = text.split_once("\r\n\r\n").expect("an answer");
-    let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status");
-    (status, body.to_owned())
-}
-
 fn put(port: u16, key: &str, value: &str) {
     let body = json!({ "key": key, "value": value }).to_string();
-    let (status, answer) = post(port, "/v3/kv/put", "", &body);
+    let (status, answer) = send(port, "POST", "/v3/kv/put", "", &body);
     assert_eq!(status, 200, "{answer}");
 }
 
@@ -99,10 +81,10 @@ fn transactions_within_one_another_end_nobody() {
         format!("{level}{put}{}", "}]}".repeat(levels - 1))
     };
     for levels in [33, 48, 49, 50, 51, 63] {
-        let (status, answer) = post(server.client_port, "/v3/kv/txn", "", &nested(levels));
+        let (status, answer) = send(server.client_port, "POST", "/v3/kv/txn", "", &nested(levels));
         assert_eq!(status, 400, "{levels}: {answer}");
     }
-    let (status, answer) = post(server.client_port, "/v3/kv/txn", "", &nested(32));
+    let (status, answer) = send(server.client_port, "POST", "/v3/kv/txn", "", &nested(32));
     assert_eq!(status, 200, "{answer}");
     put(server.client_port, "Yg==", "MQ==");
 }
@@ -167,7 +149,7 @@ fn calls_through_the_gateway_are_counted_and_end_with_their_client() {
     put(server.client_port, "YQ==", "MQ==");
     assert_eq!(handled(&page(), "etcdserverpb.KV", "Put", "OK"), Some(1.0));
     assert_eq!(handled(&page(), "v3lockpb.Lock", "Lock", "OK"), None, "not used yet");
-    post(server.client_port, "/v3/lock/lock", "", "{\"name\":\"YQ==\"}");
+    send(server.client_port, "POST", "/v3/lock/lock", "", "{\"name\":\"YQ==\"}");
     assert_eq!(handled(&page(), "v3lockpb.Lock", "Lock", "OK"), Some(1.0));
     let mut watch = Open::new(server.client_port, "/v3/watch");
     watch.send("{\"create_request\":{\"key\":\"YQ==\"}}");
@@ -185,15 +167,20 @@ fn sizes_and_times_are_limited() {
     let server = process::start(&["--max-request-bytes=100000"]);
     let value = |len: usize| json!({ "key": "YQ==", "value": "QUFB".repeat(len / 4) }).to_string();
     // 90,000 bytes take 120,000 bytes in base64.
-    assert_eq!(post(server.client_port, "/v3/kv/put", "", &value(120_000)).0, 200);
-    let (status, body) = post(server.client_port, "/v3/kv/put", "", &value(140_000));
+    assert_eq!(send(server.client_port, "POST", "/v3/kv/put", "", &value(120_000)).0, 200);
+    let (status, body) = send(server.client_port, "POST", "/v3/kv/put", "", &value(140_000));
     assert_eq!((status, body.contains("etcdserver: request is too large")), (400, true), "{body}");
-    let (status, body) = post(server.client_port, "/v3/kv/put", "", &value(1_000_000));
+    let (status, body) = send(server.client_port, "POST", "/v3/kv/put", "", &value(1_000_000));
     assert_eq!((status, body.contains("\"code\":8")), (429, true), "{body}");
-    let (status, body) = post(server.client_port, "/v3/kv/put", "", &value(4_000_000));
+    let (status, body) = send(server.client_port, "POST", "/v3/kv/put", "", &value(4_000_000));
     assert_eq!((status, body.contains("grpc: received message larger than max")), (429, true));
-    let (status, body) =
-        post(server.client_port, "/v3/lock/lock", "Grpc-Timeout: 1n\r\n", "{\"name\":\"YQ==\"}");
+    let (status, body) = send(
+        server.client_port,
+        "POST",
+        "/v3/lock/lock",
+        "Grpc-Timeout: 1n\r\n",
+        "{\"name\":\"YQ==\"}",
+    );
     let text =
         r#"{"error":"context deadline exceeded","code":4,"message":"context deadline exceeded"}"#;
     assert_eq!((status, body.as_str()), (504, text));
