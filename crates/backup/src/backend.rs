@@ -33,7 +33,7 @@ impl Backend {
     ///
     /// # Errors
     /// The bucket has no valid name, settings or credentials.
-    pub fn open(
+    pub(crate) fn open(
         text: &str,
         settings: &BucketSettings,
         runtime: &Handle,
@@ -49,7 +49,7 @@ impl Backend {
     ///
     /// # Errors
     /// The file has no valid key.
-    pub fn encrypted(self, key_file: &str) -> Result<Self, BackupError> {
+    pub(crate) fn encrypted(self, key_file: &str) -> Result<Self, BackupError> {
         if key_file.is_empty() {
             return Ok(self);
         }
@@ -131,7 +131,7 @@ impl Backend {
     ///
     /// # Errors
     /// [`BackupError::Damaged`] if it is missing, others if it cannot be read.
-    pub fn read(&self, name: &str) -> Result<Box<dyn Read + Send>, BackupError> {
+    pub(crate) fn read(&self, name: &str) -> Result<Box<dyn Read + Send>, BackupError> {
         match self {
             Self::Folder(dir) => files::read(dir, name),
             Self::Bucket(bucket) => bucket.read(name),
@@ -154,7 +154,7 @@ impl Backend {
     ///
     /// # Errors
     /// It cannot be written.
-    pub fn write(&self, name: &str, content: &[u8]) -> Result<(), BackupError> {
+    pub(crate) fn write(&self, name: &str, content: &[u8]) -> Result<(), BackupError> {
         match self {
             Self::Folder(dir) => files::write(dir, name, content),
             Self::Bucket(bucket) => bucket.write(name, content.to_vec()),
@@ -204,7 +204,7 @@ impl Backend {
     ///
     /// # Errors
     /// It cannot be removed.
-    pub fn remove(&self, name: &str) -> Result<(), BackupError> {
+    pub(crate) fn remove(&self, name: &str) -> Result<(), BackupError> {
         match self {
             Self::Folder(dir) => files::remove_in(dir, name),
             Self::Bucket(bucket) => bucket.remove(name),

@@ -102,7 +102,7 @@ impl Bucket {
 
     /// `s3://BUCKET/PREFIX`.
     #[must_use]
-    pub fn url(&self) -> &Path {
+    pub(crate) fn url(&self) -> &Path {
         &self.url
     }
 

@@ -63,4 +63,4 @@ pub use retention::Keep;
 pub use streams::AfterBytes;
 pub use timeline::{Cause, End, Parent, REVISION_BUMP, Timeline};
 pub use utc::UtcTime;
-pub use verification::{decompress, verify};
+pub use verification::verify;

@@ -83,7 +83,7 @@ pub struct Backup {
 impl Backup {
     /// The position of its state.
     #[must_use]
-    pub fn position(&self) -> Position {
+    pub(crate) fn position(&self) -> Position {
         let entry = self.notes.as_ref().map_or(0, |notes| notes.entry);
         Position { revision: self.found.revision, entry }
     }
@@ -144,10 +144,11 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// Names a directory or a bucket, as [`Backend::open`] and [`Backend::encrypted`] do.
+    /// Names a directory, or a bucket as `s3://BUCKET/PREFIX`. New files are encrypted for the keys in
+    /// `key_file`, unless that is empty.
     ///
     /// # Errors
-    /// As there.
+    /// The bucket has no valid name, settings or credentials, or the file has no valid key.
     pub fn open(
         text: &str,
         settings: &BucketSettings,

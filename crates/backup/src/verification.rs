@@ -25,7 +25,7 @@ const DIGEST_LEN: u64 = 32;
 ///
 /// # Errors
 /// The backup is damaged, a file cannot be read or written, or an error of `after`.
-pub fn decompress(
+pub(crate) fn decompress(
     repository: &Repository,
     record: &Record,
     to: &Path,
@@ -90,7 +90,7 @@ fn decompress_into(
 /// Removes `scratch` afterwards. Blocking.
 ///
 /// # Errors
-/// As [`decompress`].
+/// The backup is damaged, a file cannot be read or written, or an error of `after`.
 pub fn verify(
     repository: &Repository,
     record: &Record,

@@ -47,7 +47,7 @@ pub struct AuthToken(Arc<Mutex<Option<MetadataValue<Ascii>>>>);
 
 impl AuthToken {
     /// Replaces the token. Returns false if it cannot be sent in a header.
-    pub fn set(&self, token: &str) -> bool {
+    pub(crate) fn set(&self, token: &str) -> bool {
         let token = if token.is_empty() { None } else { Some(token.parse()) };
         let Ok(token) = token.transpose() else { return false };
         *self.0.lock() = token;
@@ -55,7 +55,7 @@ impl AuthToken {
     }
 
     /// The token, if there is one.
-    pub fn get(&self) -> Option<String> {
+    pub(crate) fn get(&self) -> Option<String> {
         let token = self.0.lock();
         token.as_ref().and_then(|token| token.to_str().ok()).map(ToOwned::to_owned)
     }
@@ -202,7 +202,7 @@ impl Connector {
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection.
-    pub async fn connect(&self, address: &Address) -> Result<Channel, String> {
+    pub(crate) async fn connect(&self, address: &Address) -> Result<Channel, String> {
         let endpoint = self.endpoint(address)?;
         let connector = self.clone();
         let address = address.clone();

@@ -118,7 +118,7 @@ impl FeatureGates {
 
     /// Whether a gate was set by its own name, rather than by its stage.
     #[must_use]
-    pub fn is_set(&self, name: &str) -> bool {
+    pub(crate) fn is_set(&self, name: &str) -> bool {
         self.set.contains_key(name)
     }
 

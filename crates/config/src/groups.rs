@@ -29,7 +29,7 @@ impl Groups {
 
     /// The lowest one. Above `memory.high`, the kernel slows the process down until it hardly runs.
     #[must_use]
-    pub fn memory_limit(&self) -> Option<u64> {
+    pub(crate) fn memory_limit(&self) -> Option<u64> {
         let mut limits = self.read("memory", "memory.limit_in_bytes", "memory.max");
         limits.extend(self.read("memory", "memory.limit_in_bytes", "memory.high"));
         limits.iter().filter_map(|text| text.trim().parse().ok()).min()

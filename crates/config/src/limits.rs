@@ -118,14 +118,14 @@ impl Default for Limits {
 
 /// Five seconds for queue, disk and apply, plus two election timeouts for a leader change.
 #[must_use]
-pub fn request_timeout(election: Duration) -> Duration {
+pub(crate) fn request_timeout(election: Duration) -> Duration {
     Duration::from_secs(5) + 2 * election
 }
 
 /// One and a half election timeouts (counted in whole heartbeats), in seconds, rounded up: a
 /// shorter lease could end before a new leader was able to renew it.
 #[must_use]
-pub fn min_lease_ttl(heartbeat: Duration, election: Duration) -> i64 {
+pub(crate) fn min_lease_ttl(heartbeat: Duration, election: Duration) -> i64 {
     let heartbeat_ms = heartbeat.as_millis().max(1);
     let ticks = election.as_millis() / heartbeat_ms;
     let ttl_ms = (3 * ticks / 2) * heartbeat_ms;

@@ -66,7 +66,7 @@ impl<'a> Resource<'a> {
 
     /// The name of its definition, if it is a custom resource.
     #[must_use]
-    pub fn definition(self) -> Option<String> {
+    pub(crate) fn definition(self) -> Option<String> {
         Some(format!("{}.{}", self.plural(), self.group()?))
     }
 

@@ -384,11 +384,6 @@ impl Report {
         self.is_restricted && self.members.iter().all(|member| member.name == member.id)
     }
 
-    /// The events of all members that have answered.
-    pub fn events(&self) -> impl Iterator<Item = &Event> {
-        self.states().flat_map(|(_, state)| &state.events)
-    }
-
     /// The members that have answered, by name.
     pub fn states(&self) -> impl Iterator<Item = (&str, &State)> {
         self.members

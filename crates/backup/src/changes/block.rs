@@ -25,7 +25,7 @@ const LEVEL: i32 = 3;
 
 /// The changes of some revisions.
 #[derive(Clone, PartialEq, Message)]
-pub struct Block {
+pub(crate) struct Block {
     /// Id of the cluster, in hexadecimal digits.
     #[prost(string, tag = "1")]
     pub cluster_id: String,
@@ -72,7 +72,7 @@ pub struct Block {
 
 /// Digests that tell whether two members had the same state at a position.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct StateDigest {
+pub(crate) struct StateDigest {
     /// Of the rows of its revision; `None` if a compaction may have removed some.
     #[prost(fixed64, optional, tag = "1")]
     pub rows: Option<u64>,
@@ -153,7 +153,7 @@ pub struct TimeIndexEntry {
 
 /// One change of a key, as in etcd's bucket `key`.
 #[derive(Clone, PartialEq, Message)]
-pub struct ChangedRow {
+pub(crate) struct ChangedRow {
     /// The revision of the change.
     #[prost(int64, tag = "1")]
     pub revision: i64,
@@ -170,7 +170,7 @@ pub struct ChangedRow {
 
 /// Leases that were granted and ended.
 #[derive(Clone, PartialEq, Message)]
-pub struct LeaseChanges {
+pub(crate) struct LeaseChanges {
     /// `granted` are all leases, and others do not exist.
     #[prost(bool, tag = "1")]
     pub is_complete: bool,
@@ -184,7 +184,7 @@ pub struct LeaseChanges {
 
 /// A lease.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Lease {
+pub(crate) struct Lease {
     /// Its id.
     #[prost(int64, tag = "1")]
     pub id: i64,
@@ -195,7 +195,7 @@ pub struct Lease {
 
 /// All users and roles.
 #[derive(Clone, PartialEq, Message)]
-pub struct Users {
+pub(crate) struct Users {
     /// Whether authentication is on.
     #[prost(bool, tag = "1")]
     pub is_enabled: bool,
@@ -212,17 +212,17 @@ pub struct Users {
 
 impl Block {
     /// The position before the block.
-    pub fn from(&self) -> Position {
+    pub(crate) fn from(&self) -> Position {
         Position { revision: self.after, entry: self.after_entry }
     }
 
     /// The position at its end.
-    pub fn to(&self) -> Position {
+    pub(crate) fn to(&self) -> Position {
         Position { revision: self.last, entry: self.last_entry }
     }
 
     /// The bytes for a file.
-    pub fn compress(&self) -> std::io::Result<Vec<u8>> {
+    pub(crate) fn compress(&self) -> std::io::Result<Vec<u8>> {
         let content = self.encode_to_vec();
         let compressed = zstd::encode_all(content.as_slice(), LEVEL)?;
         let sizes = [content.len() as u64, compressed.len() as u64].map(u64::to_le_bytes).concat();
@@ -260,7 +260,7 @@ impl Block {
 
 impl TimeIndexEntry {
     /// The position at that time.
-    pub fn position(&self) -> Position {
+    pub(crate) fn position(&self) -> Position {
         Position { revision: self.revision, entry: self.entry }
     }
 
@@ -271,7 +271,7 @@ impl TimeIndexEntry {
 }
 
 /// Reads the blocks of a file. It ends after the first error.
-pub struct Blocks<R> {
+pub(crate) struct Blocks<R> {
     /// For messages.
     path: PathBuf,
     input: Option<R>,
@@ -279,7 +279,7 @@ pub struct Blocks<R> {
 
 impl<R: Read> Blocks<R> {
     /// Reads from `input`. Errors name `path`.
-    pub fn new(path: &Path, input: R) -> Self {
+    pub(crate) fn new(path: &Path, input: R) -> Self {
         Self { path: path.to_owned(), input: Some(input) }
     }
 

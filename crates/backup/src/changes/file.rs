@@ -36,7 +36,7 @@ pub struct ChangeFile {
 
 impl ChangeFile {
     /// The name of the file in its repository.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let Self { time, from, to, seconds, line } = self;
         let more = seconds
             .map(|seconds| format!("entries-{}-{}-seconds-{seconds}-", from.entry, to.entry));
@@ -95,7 +95,10 @@ impl ChangeFile {
     }
 
     /// Reads its blocks. There are more if the leader has joined it with other files since it was listed.
-    pub fn blocks(&self, backend: &Backend) -> Result<Blocks<Box<dyn Read + Send>>, BackupError> {
+    pub(crate) fn blocks(
+        &self,
+        backend: &Backend,
+    ) -> Result<Blocks<Box<dyn Read + Send>>, BackupError> {
         let mut file = self.clone();
         loop {
             let missing = match backend.read(&file.name()) {

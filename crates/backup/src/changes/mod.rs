@@ -28,9 +28,7 @@ mod ship;
 mod time_index;
 mod times;
 
-pub use block::{
-    Block, Blocks, ChangedRow, Lease, LeaseChanges, StateDigest, TimeIndexEntry, Users, fuzz,
-};
+pub use block::{TimeIndexEntry, fuzz};
 pub use catalog::{Catalog, ListedTimeline};
 pub use current_timeline::CurrentTimeline;
 pub use file::ChangeFile;

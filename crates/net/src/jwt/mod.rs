@@ -40,7 +40,7 @@ impl Jwt {
     ///
     /// # Errors
     /// Which option is missing or unusable, and what to set instead.
-    pub fn new(options: &[(&str, &str)]) -> Result<Self, InvalidValue> {
+    pub(crate) fn new(options: &[(&str, &str)]) -> Result<Self, InvalidValue> {
         let option = |name: &str| {
             let mut options = options.iter();
             let found = options.find(|(known, value)| *known == name && !value.is_empty());

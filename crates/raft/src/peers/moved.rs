@@ -30,7 +30,7 @@ pub struct Moved {
 
 impl Moved {
     /// The addresses, as long as they count.
-    pub fn peer_urls(&self) -> Option<PeerUrls> {
+    pub(crate) fn peer_urls(&self) -> Option<PeerUrls> {
         let addresses = self.addresses.lock().clone()?;
         counting(addresses, &self.reader)
     }

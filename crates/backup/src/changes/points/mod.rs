@@ -155,17 +155,6 @@ impl<'a> Line<'a> {
 
 impl<'a> RecoveryPoints<'a> {
     /// Finds the recovery points that these backups and the changes between them have.
-    ///
-    /// # Errors
-    /// The repository cannot be read.
-    pub fn new(
-        repository: &'a Repository,
-        backups: impl IntoIterator<Item = &'a Found>,
-    ) -> Result<Self, BackupError> {
-        Ok(Self::of(repository, &Catalog::read(repository)?, backups))
-    }
-
-    /// Like [`Self::new`], with what the repository was seen to have.
     pub fn of(
         repository: &'a Repository,
         catalog: &Catalog,
@@ -204,14 +193,6 @@ impl<'a> RecoveryPoints<'a> {
     }
 
     /// The recovery points with changes between them, the oldest first.
-    ///
-    /// # Errors
-    /// A file cannot be read.
-    pub fn ranges(&self) -> Result<Vec<Range<'a>>, BackupError> {
-        Ok(self.stretches()?.into_iter().map(|stretch| stretch.range).collect())
-    }
-
-    /// Like [`Self::ranges`], with more about each.
     ///
     /// # Errors
     /// A file cannot be read.
@@ -349,7 +330,7 @@ impl<'a> RecoveryPoints<'a> {
     ///
     /// # Errors
     /// The changes at that time are not known, or it stands for several states.
-    pub fn at_time(&self, time: UtcTime) -> Result<RecoveryPoint<'a>, RecoveryPointError> {
+    pub(crate) fn at_time(&self, time: UtcTime) -> Result<RecoveryPoint<'a>, RecoveryPointError> {
         let mut found = Vec::new();
         for line in &self.lines {
             found.extend(

@@ -32,6 +32,10 @@ fn save(repository: &Repository, after: i64, last: i64, chain: &str, deletions: 
     repository.backend().write(&file.name(), &content).expect("writes");
 }
 
+fn points_of<'a>(repository: &'a Repository, backups: &'a [Found]) -> RecoveryPoints<'a> {
+    RecoveryPoints::of(repository, &Catalog::read(repository).expect("reads"), backups)
+}
+
 #[test]
 fn a_recovery_point_is_found_by_revision_time_and_deletion() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -40,7 +44,7 @@ fn a_recovery_point_is_found_by_revision_time_and_deletion() {
     save(&repository, 10, 25, X, &[15, 22]);
     save(&repository, 25, 30, X, &[]);
     let backups = [found(10, X), found(24, X)];
-    let points = RecoveryPoints::new(&repository, &backups).expect("reads");
+    let points = points_of(&repository, &backups);
     let base = |point: RecoveryPoint<'_>| (point.base.revision, point.revision);
     let at = |revision| base(points.at_revision(revision, false).expect("it is there"));
     assert_eq!([at(10), at(23), at(24), at(30)], [(10, 10), (10, 23), (24, 24), (24, 30)]);
@@ -52,7 +56,7 @@ fn a_recovery_point_is_found_by_revision_time_and_deletion() {
     assert_eq!(base(points.before_delete(b"", true).expect("a prefix").0), (10, 21));
     let never = points.before_delete(b"other", false).expect_err("it was never there");
     assert!(never.to_string().starts_with("no deletion of the key other is known"), "{never}");
-    let ranges = points.ranges().expect("reads");
+    let ranges = Vec::from_iter(points.stretches().expect("reads").into_iter().map(|it| it.range));
     let ranges: Vec<_> = ranges.iter().map(|range| (range.from, range.until)).collect();
     assert_eq!(ranges, [((time(10), 10), (time(30), 30))]);
 }
@@ -91,7 +95,7 @@ fn deletions_of_a_prefix_count_as_one_until_a_pause_or_a_new_key() {
                 .expect("writes");
         }
         let backups = [found(10, X)];
-        let points = RecoveryPoints::new(&repository, &backups).expect("reads");
+        let points = points_of(&repository, &backups);
         let found = points.before_delete(b"shop/", true);
         found.map(|(point, text)| (point.revision, text)).map_err(|error| error.to_string())
     };
@@ -118,7 +122,7 @@ fn a_deletion_beside_a_gap_is_a_question() {
         save(&repository, 10, 20, X, &[19]);
         save(&repository, 30, 40, Y, later);
         let backups = [found(10, X), found(30, Y)];
-        let points = RecoveryPoints::new(&repository, &backups).expect("reads");
+        let points = points_of(&repository, &backups);
         let found = points.before_delete(b"k", is_prefix);
         found.map(|(point, _)| point.revision).map_err(|error| error.to_string())
     };
@@ -134,7 +138,7 @@ fn a_gap_is_refused_and_its_ends_are_named() {
     save(&repository, 10, 30, X, &[]);
     save(&repository, 40, 50, X, &[]);
     let backups = [found(10, X), found(60, Y)];
-    let points = RecoveryPoints::new(&repository, &backups).expect("reads");
+    let points = points_of(&repository, &backups);
     let refused = points.at_revision(35, false).expect_err("it is missing").to_string();
     assert!(refused.ends_with(": --to-revision 30, --to-revision 60"), "{refused}");
     let refused = points.at_time(time(35)).expect_err("it is missing").to_string();
@@ -153,12 +157,12 @@ fn of_two_timelines_the_user_chooses_one() {
     save(&repository, 10, 50, X, &[]);
     save(&repository, 30, 50, Y, &[]);
     let backups = [found(10, X), found(30, Y)];
-    let points = RecoveryPoints::new(&repository, &backups).expect("reads");
+    let points = points_of(&repository, &backups);
     let doubt = points.at_revision(40, false).expect_err("two could be meant").to_string();
     let names = [0, 1].map(|at| backups[at].name());
     assert!(doubt.contains(&format!("--backup {}, or --backup {}", names[0], names[1])), "{doubt}");
     let chosen = points.at_revision(40, true).expect("it is there");
     assert_eq!(chosen.base.revision, 30);
-    let points = RecoveryPoints::new(&repository, &backups[..1]).expect("reads");
+    let points = points_of(&repository, &backups[..1]);
     assert_eq!(points.at_revision(40, true).expect("it is there").base.revision, 10);
 }
