@@ -1,8 +1,6 @@
 //! The tests of the server crate that use only its public items.
 
 mod auth_certificates;
-mod config_files;
-mod config_flags;
 mod services;
 mod tls_handshakes;
 mod tls_kinds;

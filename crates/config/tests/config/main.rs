@@ -1,0 +1,4 @@
+//! How flags, variables and config files become settings, and what is refused.
+
+mod files;
+mod flags;
