@@ -26,6 +26,7 @@
 //! - `failpoints`: the HTTP endpoint that arms failpoints, in builds that have them.
 //! - `fuzz`: the bodies of the fuzz targets.
 //! - `serve`: starts all this, and stops it in order.
+//! - `tests`: the tests that span several of these.
 
 pub mod activity;
 pub mod app;
@@ -48,6 +49,8 @@ pub mod report;
 mod scrape;
 pub mod serve;
 pub mod services;
+#[cfg(test)]
+mod tests;
 pub mod watch;
 
 pub use net::{dial, direct, discovery, grpc_layer, listen, shutdown};

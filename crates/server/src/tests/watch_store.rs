@@ -13,12 +13,12 @@ use kelson_api::etcdserverpb::{
 };
 use kelson_api::mvccpb::{Event, KeyValue};
 use kelson_api::{Error, Message};
-use kelson_server::watch::{Hub, HubHandle, StreamOptions, Tuning, WatchSource, WatchStream};
 use kelson_storage::log::DurableIndex;
 use kelson_storage::{Changes, DataDir, LogId, Options, Reader, RecentRevisions, Store};
 use tokio::sync::watch;
 
-use crate::watch_support::{Change, DEADLINE, Draw, Model, create};
+use crate::tests::watch_support::{Change, DEADLINE, Draw, Model, create};
+use crate::watch::{Hub, HubHandle, StreamOptions, Tuning, WatchSource, WatchStream};
 
 /// More revisions than the feed keeps, so that the first ones are read from disk.
 const REVISIONS: i64 = 12_000;

@@ -19,16 +19,17 @@ use kelson_api::health::HealthCheckRequest;
 use kelson_api::health::health_client::HealthClient;
 use kelson_config::limits::Limits;
 use kelson_raft::{Node, NodeConfig};
-use kelson_server::app::App;
-use kelson_server::auth::authenticator::Authenticator;
-use kelson_server::background::CorruptionChecks;
-use kelson_server::metrics::Metrics;
-use kelson_server::metrics::peers::TrafficByUrl;
-use kelson_server::{background, services};
 use sha2::{Digest, Sha256};
 use tokio::sync::{oneshot, watch};
 use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Code, Request, Status};
+
+use crate::app::App;
+use crate::auth::authenticator::Authenticator;
+use crate::background::CorruptionChecks;
+use crate::metrics::Metrics;
+use crate::metrics::peers::TrafficByUrl;
+use crate::{background, services};
 
 /// Time limit for anything a test waits for.
 const DEADLINE: Duration = Duration::from_secs(30);

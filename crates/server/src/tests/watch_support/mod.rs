@@ -16,14 +16,15 @@ use kelson_api::etcdserverpb::{
 use kelson_api::mvccpb::event::EventType;
 use kelson_api::mvccpb::{Event, KeyValue};
 use kelson_api::{Error, Message};
-use kelson_server::watch::{
-    EndSignal, Hub, HubHandle, StreamOptions, Tuning, WatchReply, WatchSource, WatchStream,
-};
 use kelson_storage::{Changes, FeedEvent, RecentRevisions, RevisionEvents};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+
+use crate::watch::{
+    EndSignal, Hub, HubHandle, StreamOptions, Tuning, WatchReply, WatchSource, WatchStream,
+};
 
 /// Time limit for anything a test waits for.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(20);

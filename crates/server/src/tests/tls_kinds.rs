@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use kelson_config::{Config, Invocation, TlsSettings, load};
 use kelson_net::tls::{ClientTls, ServerTls, ensure_self_signed};
-use kelson_server::listen::{ConnectionRules, Listener};
-use kelson_server::shutdown::Shutdown;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+
+use crate::net::listen::{ConnectionRules, Listener};
+use crate::net::shutdown::Shutdown;
 
 /// The beginning of an HTTP/2 connection, with empty settings.
 const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";

@@ -9,9 +9,6 @@ use std::time::{Duration, Instant};
 
 use kelson_config::{Config, Invocation, TlsSettings, load};
 use kelson_net::tls::{ClientTls, ServerTls, ensure_self_signed};
-use kelson_server::discovery::service::discover;
-use kelson_server::listen::{ConnectionLimit, ConnectionRules, Listener, OverTls};
-use kelson_server::shutdown::Shutdown;
 use kelson_testkit::certs::Authority;
 use kelson_testkit::free_port;
 use rcgen::{
@@ -25,6 +22,10 @@ use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use crate::net::discovery::service::discover;
+use crate::net::listen::{ConnectionLimit, ConnectionRules, Listener, OverTls};
+use crate::net::shutdown::Shutdown;
 
 fn revoke(authority: &Authority, serial: u64) -> String {
     let revoked = RevokedCertParams {

@@ -11,16 +11,6 @@ use kelson_config::{Config, Invocation, load};
 use kelson_net::tls::ServerTls;
 use kelson_net::token::TokenProvider;
 use kelson_raft::NodeConfig;
-use kelson_server::app::App;
-use kelson_server::auth::authenticator::Authenticator;
-use kelson_server::background::CorruptionChecks;
-use kelson_server::gateway::Gateway;
-use kelson_server::grpc_layer::GrpcService;
-use kelson_server::http::{HttpService, ListenerKind};
-use kelson_server::listen::{ConnectionRules, Listener};
-use kelson_server::metrics::Metrics;
-use kelson_server::shutdown::Shutdown;
-use kelson_server::{background, services};
 use kelson_testkit::certs::Authority;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -30,6 +20,17 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Request, Status};
+
+use crate::app::App;
+use crate::auth::authenticator::Authenticator;
+use crate::background::CorruptionChecks;
+use crate::gateway::Gateway;
+use crate::http::{HttpService, ListenerKind};
+use crate::metrics::Metrics;
+use crate::net::grpc_layer::GrpcService;
+use crate::net::listen::{ConnectionRules, Listener};
+use crate::net::shutdown::Shutdown;
+use crate::{background, services};
 
 /// A member with a TLS listener.
 struct Member {

@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures::FutureExt;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use kelson_server::watch::Tuning;
 use tokio::task::yield_now;
 use tonic::{Code, Status};
 
-use crate::watch_support::{Client, World, brief, create, header_revision, is_progress};
+use crate::tests::watch_support::{Client, World, brief, create, header_revision, is_progress};
+use crate::watch::Tuning;
 
 fn from(key: &str, range_end: &str, start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest { start_revision, ..create(key, range_end) }

@@ -7,13 +7,13 @@ use std::collections::HashMap;
 
 use kelson_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kelson_api::mvccpb::Event;
-use kelson_server::watch::{Tuning, WatchSource};
 use tokio::task::yield_now;
 
-use crate::watch_support;
-use crate::watch_support::{
+use crate::tests::watch_support;
+use crate::tests::watch_support::{
     Change, Client, Draw, Model, World, create, header_revision, is_progress,
 };
+use crate::watch::{Tuning, WatchSource};
 
 /// Number of seeds. Each takes a few hundred milliseconds.
 const SEEDS: u64 = 100;

@@ -14,15 +14,16 @@ use kelson_api::etcdserverpb::{
 };
 use kelson_config::limits::Limits;
 use kelson_raft::{Node, NodeConfig};
-use kelson_server::app::App;
-use kelson_server::auth::authenticator::Authenticator;
-use kelson_server::metrics::Metrics;
-use kelson_server::metrics::peers::TrafficByUrl;
-use kelson_server::services::watch::{WatchServer, server};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
+
+use crate::app::App;
+use crate::auth::authenticator::Authenticator;
+use crate::metrics::Metrics;
+use crate::metrics::peers::TrafficByUrl;
+use crate::services::watch::{WatchServer, server};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 

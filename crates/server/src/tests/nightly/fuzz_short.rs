@@ -16,9 +16,10 @@ use kelson_api::etcdserverpb::{
     AlarmRequest, CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest,
     LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use kelson_server::fuzz::{auth_token, backup_changes, gateway_json, wire_to_command};
 use kelson_storage::log::{DurableIndex, DurableIndexPublisher};
 use kelson_storage::{DataDir, LogId, Options, Reply, Store};
+
+use crate::fuzz::{auth_token, backup_changes, gateway_json, wire_to_command};
 
 /// Random requests. The same seed produces the same ones.
 struct Random(fastrand::Rng);

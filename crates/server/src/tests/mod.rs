@@ -1,4 +1,4 @@
-//! The tests of the server crate that use only its public items.
+//! The tests that span several modules of the server.
 
 mod auth_certificates;
 mod services;
