@@ -56,7 +56,7 @@ pub struct QuotaNeed {
 impl QuotaNeed {
     /// Whether etcd takes writes after its start.
     #[must_use]
-    pub fn fits(&self) -> bool {
+    pub(crate) fn fits(&self) -> bool {
         self.quota.is_none_or(|quota| self.bytes < quota)
     }
 }

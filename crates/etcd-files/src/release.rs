@@ -15,7 +15,7 @@ pub struct Release {
 
 impl Release {
     /// The oldest release whose data directory is taken over.
-    pub const OLDEST: Self = Self::v3(4);
+    pub(crate) const OLDEST: Self = Self::v3(4);
     /// The oldest release that shares a cluster with Kelson. etcd 3.4 lacks some of the requests.
     pub const OLDEST_PEER: Self = Self::v3(5);
     /// The newest release whose files and requests are known.

@@ -28,29 +28,29 @@
 //! - `serve`: starts all this, and stops it in order.
 //! - `tests`: the tests that span several of these.
 
-pub mod activity;
-pub mod app;
-pub mod auth;
-pub mod background;
+mod activity;
+mod app;
+mod auth;
+mod background;
 mod backups;
-pub mod events;
+mod events;
 #[cfg(feature = "failpoints")]
 pub mod failpoints;
 #[doc(hidden)]
 pub mod fuzz;
-pub mod gateway;
-pub mod http;
+mod gateway;
+mod http;
 mod lease;
 pub mod logging;
-pub mod metrics;
+mod metrics;
 mod net;
 mod quota;
-pub mod report;
+mod report;
 mod scrape;
 pub mod serve;
-pub mod services;
+mod services;
 #[cfg(test)]
 mod tests;
 pub mod watch;
 
-pub use net::{dial, direct, discovery, grpc_layer, listen, shutdown};
+pub use net::shutdown;

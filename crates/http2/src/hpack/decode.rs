@@ -64,7 +64,7 @@ impl Decoder {
 
     /// Counts the changes of the table. While it stays the same, equal blocks mean equal fields.
     #[must_use]
-    pub fn changes(&self) -> u64 {
+    pub(crate) fn changes(&self) -> u64 {
         self.changes
     }
 

@@ -42,7 +42,7 @@ impl Encoder {
     }
 
     /// Appends the status of a response.
-    pub fn status(&mut self, out: &mut Vec<u8>, status: u16) {
+    pub(crate) fn status(&mut self, out: &mut Vec<u8>, status: u16) {
         let known = [200, 204, 206, 304, 400, 404, 500];
         match known.iter().position(|other| *other == status) {
             Some(index) => put_integer(out, 0x80, 7, 8 + index),

@@ -29,7 +29,7 @@ pub struct Field {
 impl Field {
     /// The size that limits count.
     #[must_use]
-    pub fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.name.len() + self.value.len() + FIELD_OVERHEAD
     }
 }

@@ -15,7 +15,6 @@ use tokio::sync::Notify;
 use tonic::Status;
 
 use super::job::Job;
-pub use super::share::Share;
 
 /// A response is large from this size on, and so is a connection. Unit: bytes.
 pub(crate) const LARGE: usize = 256 << 10;
@@ -80,7 +79,7 @@ struct Sums {
 pub(crate) type Sharing = Arc<u64>;
 
 /// The memory of all clients.
-pub struct Budget {
+pub(crate) struct Budget {
     /// An eighth of the memory limit, which one connection may hold beside others that want as much.
     pub bytes: usize,
     sums: Sums,

@@ -22,7 +22,7 @@ const STREAM_BYTES: usize = 3 << 10;
 
 /// A call. Requests and responses have it among their extensions.
 #[derive(Default)]
-pub struct Call {
+pub(crate) struct Call {
     /// Who makes it.
     pub client: Arc<Client>,
     /// Where its connection comes from.

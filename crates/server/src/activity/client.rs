@@ -12,7 +12,7 @@ use super::share::Share;
 
 /// The other end of a connection. Requests have it among their extensions.
 #[derive(Default)]
-pub struct Remote {
+pub(crate) struct Remote {
     pub(super) address: Option<SocketAddr>,
     common_name: Option<Arc<str>>,
     /// Known from the first call on.
@@ -25,7 +25,7 @@ pub struct Remote {
 impl Remote {
     /// `address` is `None` on a Unix socket.
     #[must_use]
-    pub fn new(address: Option<SocketAddr>, common_name: Option<Arc<str>>) -> Self {
+    pub(crate) fn new(address: Option<SocketAddr>, common_name: Option<Arc<str>>) -> Self {
         Self { address, common_name, ..Self::default() }
     }
 
@@ -53,7 +53,7 @@ impl Remote {
 
 /// What tells clients apart. The texts are ready to be shown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct ClientName {
+pub(crate) struct ClientName {
     address: Option<IpAddr>,
     /// The common name in its certificate.
     pub certificate: String,
@@ -75,7 +75,7 @@ impl fmt::Display for ClientName {
 
 /// A client.
 #[derive(Default)]
-pub struct Client {
+pub(crate) struct Client {
     /// Who it is.
     pub name: ClientName,
     /// Its part of the load.

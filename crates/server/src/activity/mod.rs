@@ -3,19 +3,19 @@
 //! causes, and `stalls` ends responses that nobody reads when their memory is needed. `throttle` makes
 //! large responses give way. `audit` logs who has changed what. `read_notices` tells watchers of reads.
 
-pub mod audit;
+pub(crate) mod audit;
 pub(crate) mod blocking;
-pub mod budget;
-pub mod call;
-pub mod client;
+pub(crate) mod budget;
+pub(crate) mod call;
+pub(crate) mod client;
 pub(crate) mod job;
 pub(crate) mod latency;
 pub(crate) mod read_notices;
 mod share;
-pub mod stalls;
+pub(crate) mod stalls;
 pub(crate) mod throttle;
 mod traces;
-pub mod window;
+pub(crate) mod window;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ const CLIENTS_MAX: usize = 16_384;
 
 /// What the clients of one member do.
 #[derive(Default)]
-pub struct Activity {
+pub(crate) struct Activity {
     /// The limits that all clients share.
     pub budget: Arc<Budget>,
     /// The calls of the last minutes.
@@ -64,7 +64,7 @@ pub struct Activity {
 impl Activity {
     /// Reads the flags. Call it inside the runtime.
     #[must_use]
-    pub fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         // `serve` always sets the limit.
         let limit = Some(config.memory_limit.0).filter(|limit| *limit > 0);
         let budget = Arc::new(limit.map_or_else(Budget::default, Budget::new));
@@ -73,7 +73,7 @@ impl Activity {
     }
 
     /// Begins a call on a connection. Takes the header with a given name from `header`.
-    pub fn begin<'a>(
+    pub(crate) fn begin<'a>(
         &self,
         remote: &Arc<Remote>,
         header: impl Fn(&str) -> Option<&'a [u8]>,
@@ -110,13 +110,13 @@ impl Activity {
     }
 
     /// The clients that are connected or were so lately.
-    pub fn clients(&self) -> Vec<Arc<Client>> {
+    pub(crate) fn clients(&self) -> Vec<Arc<Client>> {
         self.clients.lock().values().cloned().collect()
     }
 
     /// Lets time pass. `store_bytes` is the size of the data, and `is_written` says whether they have
     /// changed since the last call.
-    pub fn tick(&self, store_bytes: u64, is_written: bool) {
+    pub(crate) fn tick(&self, store_bytes: u64, is_written: bool) {
         self.is_written.store(is_written, Relaxed);
         self.window.tick();
         self.stalls.tick(&self.budget);

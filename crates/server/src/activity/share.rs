@@ -12,7 +12,7 @@ const TICKS_PER_MINUTE: u64 = 60;
 
 /// The load of one client, for reports. No limit depends on it.
 #[derive(Default)]
-pub struct Share {
+pub(crate) struct Share {
     streams: AtomicUsize,
     /// Bytes of large responses beyond the usual.
     excess: AtomicU64,
@@ -35,7 +35,7 @@ impl Share {
     }
 
     /// Number of the client's open streams.
-    pub fn streams(&self) -> usize {
+    pub(crate) fn streams(&self) -> usize {
         self.streams.load(Relaxed)
     }
 

@@ -23,7 +23,7 @@ const PINNED_TICKS: u32 = 3600;
 
 /// The responses that are blocked.
 #[derive(Default)]
-pub struct Stalls {
+pub(crate) struct Stalls {
     calls: Mutex<Vec<Weak<Call>>>,
     /// The revision up to which the store is compacted.
     pub(crate) compacted: AtomicI64,
@@ -34,7 +34,7 @@ pub struct Stalls {
 }
 
 /// A response that has waited for its client for some time.
-pub struct Stall {
+pub(crate) struct Stall {
     /// Its call.
     pub call: Arc<Call>,
     /// For how long.
@@ -75,7 +75,7 @@ impl Stalls {
     }
 
     /// The stalled responses, the most expensive first.
-    pub fn list(&self) -> Vec<Stall> {
+    pub(crate) fn list(&self) -> Vec<Stall> {
         let calls: Vec<_> = self.calls.lock().iter().filter_map(Weak::upgrade).collect();
         let stall = |call: &Arc<Call>| {
             let notes = call.notes();

@@ -33,7 +33,7 @@ const RESUMES_WITHIN: Duration = Duration::from_secs(3);
 
 /// Who has asked for what. The texts are ready to be shown.
 #[derive(Clone)]
-pub struct Subject {
+pub(crate) struct Subject {
     /// The client.
     pub client: Arc<Client>,
     /// Its user.
@@ -46,7 +46,7 @@ pub struct Subject {
 
 /// Calls with the same subject.
 #[derive(Clone, Copy, Default)]
-pub struct Sum {
+pub(crate) struct Sum {
     /// Their number.
     pub calls: u64,
     /// The number of those that failed.
@@ -68,7 +68,7 @@ impl Sum {
 
 /// One of the slowest calls.
 #[derive(Clone)]
-pub struct SlowCall {
+pub(crate) struct SlowCall {
     /// Who has asked for what.
     pub subject: Subject,
     /// When it ended.
@@ -83,7 +83,7 @@ pub struct SlowCall {
 
 /// The calls of some time.
 #[derive(Default)]
-pub struct Period {
+pub(crate) struct Period {
     /// Its length.
     pub ticks: u32,
     /// By the hash of their subject.
@@ -149,7 +149,7 @@ fn read_or_write(method: &str) -> Option<usize> {
 
 /// The calls of the last five minutes.
 #[derive(Default)]
-pub struct Window {
+pub(crate) struct Window {
     hasher: foldhash::quality::RandomState,
     shards: [Mutex<Shard>; SHARDS],
     /// The newest first.
@@ -248,7 +248,7 @@ impl Window {
     }
 
     /// The calls of the last 10 to 20 seconds, and those of the whole window.
-    pub fn read(&self) -> [Period; 2] {
+    pub(crate) fn read(&self) -> [Period; 2] {
         let periods = self.periods.lock();
         [2, PERIODS].map(|count| {
             let mut all = Period::default();

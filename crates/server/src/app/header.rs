@@ -8,7 +8,7 @@ use kelson_raft::Node;
 ///
 /// `revision` is the store revision of the response; 0 where etcd omits it.
 #[must_use]
-pub fn header(node: &Node, revision: i64) -> ResponseHeader {
+pub(crate) fn header(node: &Node, revision: i64) -> ResponseHeader {
     let (cluster_id, member_id) = node.ids();
     ResponseHeader { cluster_id, member_id, revision, raft_term: node.term() }
 }

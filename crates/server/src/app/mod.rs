@@ -24,12 +24,12 @@ use crate::auth::authenticator::Authenticator;
 use crate::metrics::Metrics;
 use crate::metrics::peers::TrafficByUrl;
 pub(crate) use backup_health::{BackupAbility, BackupHealth};
-pub use header::header;
-pub use probes::Probes;
+pub(crate) use header::header;
+pub(crate) use probes::Probes;
 
 /// The running member as seen by the services.
 #[derive(Clone)]
-pub struct App {
+pub(crate) struct App {
     /// Proposes commands, runs read barriers and reports the member's status.
     pub node: Node,
     /// Read access to this member's store.
@@ -56,7 +56,7 @@ pub struct App {
 
 /// Why this member has raised its NOSPACE alarm. An alarm without a cause was raised by a client.
 #[derive(Default)]
-pub struct AlarmCauses {
+pub(crate) struct AlarmCauses {
     /// The database has reached its quota, or its keys the memory limit.
     pub(crate) quota: AtomicBool,
     /// The disks of too many voters are full.
@@ -90,7 +90,7 @@ impl App {
 
     /// The header of a response at this store revision, or at 0 where etcd omits it.
     #[must_use]
-    pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
+    pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
         Some(header(&self.node, revision))
     }
 }

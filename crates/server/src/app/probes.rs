@@ -23,7 +23,7 @@ const CALL_GAP: Duration = Duration::from_secs(2);
 
 /// What this member knows of its connections to the others.
 #[derive(Default)]
-pub struct Probes {
+pub(crate) struct Probes {
     /// This member defragments by itself, or asks for its turn.
     pub(crate) is_defragmenting: AtomicBool,
     members: Mutex<BTreeMap<u64, PeerState>>,
@@ -78,7 +78,7 @@ impl Probes {
 
     /// The version in the last answer of a member.
     #[must_use]
-    pub fn version(&self, member: u64) -> Option<String> {
+    pub(crate) fn version(&self, member: u64) -> Option<String> {
         self.members.lock().get(&member)?.version.clone()
     }
 

@@ -24,7 +24,7 @@ const SIMPLE_LEN: usize = 16;
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
 /// Identifies the clients of one member.
-pub struct Authenticator {
+pub(crate) struct Authenticator {
     node: Node,
     reader: Reader,
     token_provider: TokenProvider,
@@ -38,7 +38,7 @@ pub struct Authenticator {
 impl Authenticator {
     /// Uses the defaults of the flags: simple tokens that last five minutes, and no certificates.
     #[must_use]
-    pub fn new(node: Node, reader: Reader) -> Self {
+    pub(crate) fn new(node: Node, reader: Reader) -> Self {
         Self {
             node,
             reader,
@@ -51,7 +51,7 @@ impl Authenticator {
 
     /// Applies the flags.
     #[must_use]
-    pub fn with_flags(mut self, token_provider: TokenProvider, config: &Config) -> Self {
+    pub(crate) fn with_flags(mut self, token_provider: TokenProvider, config: &Config) -> Self {
         self.token_provider = token_provider;
         // As in etcd, 0 means the default.
         if config.auth_token_ttl > 0 {

@@ -1,5 +1,5 @@
 //! Finds out who makes a request. `authenticator` knows users by their tokens and client
 //! certificates.
 
-pub mod authenticator;
+pub(crate) mod authenticator;
 mod peer_tokens;

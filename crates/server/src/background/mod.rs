@@ -4,19 +4,19 @@
 //! store only by proposing commands.
 
 pub(crate) mod changes;
-pub mod compact;
-pub mod corruption;
+pub(crate) mod compact;
+pub(crate) mod corruption;
 mod cpu;
 mod disk;
-pub mod etcd_hashes;
+pub(crate) mod etcd_hashes;
 pub(crate) mod key_hashes;
-pub mod leadership;
+pub(crate) mod leadership;
 pub(crate) mod peer_reads;
-pub mod probe;
+pub(crate) mod probe;
 mod proxies;
 pub(crate) mod rollback;
 mod space;
-pub mod version;
+pub(crate) mod version;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -33,14 +33,14 @@ use crate::app::App;
 use crate::lease::Lessor;
 
 /// The running tasks. Dropping it stops them.
-pub struct Tasks {
+pub(crate) struct Tasks {
     lessor: Arc<Lessor>,
     tasks: JoinSet<()>,
 }
 
 /// Which comparisons of the members' data run, and how often.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct CorruptionChecks {
+pub(crate) struct CorruptionChecks {
     /// `--corrupt-check-time`.
     pub corrupt_check_time: Option<Duration>,
     /// `--compact-hash-check-time`, with the feature gate CompactHashCheck.
@@ -50,7 +50,7 @@ pub struct CorruptionChecks {
 impl CorruptionChecks {
     /// Reads the flags.
     #[must_use]
-    pub fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let corrupt_check_time = config.corrupt_check_time;
         let has_compact_hash_check = config.feature_gates.enabled("CompactHashCheck");
         Self {
@@ -64,7 +64,7 @@ impl CorruptionChecks {
 /// Starts all tasks, on every member. Tasks that propose commands for the whole cluster act only
 /// while this member leads.
 #[must_use]
-pub fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
+pub(crate) fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
     let lessor = Arc::new(Lessor::new(app));
     let mut tasks = JoinSet::new();
     // Boxed, because tokio compiles its code for tasks once for each type of future.
@@ -112,12 +112,12 @@ async fn tick_activity(app: App) {
 impl Tasks {
     /// The lessor, which the lease service needs.
     #[must_use]
-    pub fn lessor(&self) -> Arc<Lessor> {
+    pub(crate) fn lessor(&self) -> Arc<Lessor> {
         Arc::clone(&self.lessor)
     }
 
     /// Stops all tasks and waits until they have ended.
-    pub async fn stop(mut self) {
+    pub(crate) async fn stop(mut self) {
         self.tasks.shutdown().await;
     }
 }

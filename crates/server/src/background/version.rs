@@ -17,7 +17,7 @@ const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A version without its patch number, ordered numerically.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Version {
+pub(crate) struct Version {
     /// Major number.
     pub major: u64,
     /// Minor number.
@@ -27,7 +27,7 @@ pub struct Version {
 impl Version {
     /// Parses `3.7`, `3.7.1` or `3.7.1-rc.0`; the patch number is checked and dropped.
     #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let release = text.split(['-', '+']).next()?;
         let mut numbers = release.split('.').map(|part| part.parse::<u64>().ok());
         let version = Self { major: numbers.next()??, minor: numbers.next()?? };

@@ -50,7 +50,7 @@ type BodyChunks = BoxStream<'static, Bytes>;
 
 /// The gateway of a member. Clones share its state.
 #[derive(Clone)]
-pub struct Gateway {
+pub(crate) struct Gateway {
     /// The connection whose request this copy of the gateway serves.
     remote: Arc<Remote>,
     /// The gRPC services; `None` until the member can serve clients.
@@ -65,7 +65,10 @@ impl Gateway {
     /// Creates a gateway to services that may become available later; requests wait for them.
     /// `message_bytes_max` is the longest request that the services accept.
     #[must_use]
-    pub fn new(grpc: watch::Receiver<Option<GrpcService>>, message_bytes_max: usize) -> Self {
+    pub(crate) fn new(
+        grpc: watch::Receiver<Option<GrpcService>>,
+        message_bytes_max: usize,
+    ) -> Self {
         Self {
             remote: Arc::default(),
             grpc,
@@ -84,7 +87,7 @@ impl Gateway {
     ///
     /// # Cancel safety
     /// Dropping the future cancels the gRPC call.
-    pub async fn call(&self, request: Request<tonic::body::Body>) -> HttpResponse {
+    pub(crate) async fn call(&self, request: Request<tonic::body::Body>) -> HttpResponse {
         let remote = request.extensions().get().cloned().unwrap_or_default();
         Self { remote, ..self.clone() }.answer(request).await
     }

@@ -37,7 +37,7 @@ const NAME_IS_IGNORED: &str = "CommonName of client sending a request against ga
 
 /// The kind of listener that a request arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ListenerKind {
+pub(crate) enum ListenerKind {
     /// `--listen-client-urls` and `--listen-client-http-urls`.
     Client {
         /// Whether the connection is encrypted. TLS proves which host the client meant, so the Host
@@ -52,7 +52,7 @@ pub enum ListenerKind {
 
 /// The HTTP handlers, with the state that they read.
 #[derive(Clone)]
-pub struct HttpService {
+pub(crate) struct HttpService {
     state: Arc<HttpState>,
 }
 
@@ -79,7 +79,7 @@ impl HttpService {
     /// Creates the handlers. `app` receives the member once it runs; `gateway` leads to its
     /// services.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         config: &Config,
         metrics: Arc<Metrics>,
         app: Arc<OnceLock<App>>,
@@ -122,7 +122,7 @@ impl HttpService {
     ///
     /// # Cancel safety
     /// Dropping the future ends the request, and cancels the gRPC call of a request to the gateway.
-    pub async fn call(
+    pub(crate) async fn call(
         &self,
         listener_kind: ListenerKind,
         mut request: Request<tonic::body::Body>,

@@ -59,7 +59,7 @@ enum RenewalResult {
 }
 
 /// Keeps the deadlines of leases while this member leads.
-pub struct Lessor {
+pub(crate) struct Lessor {
     app: App,
     deadlines: Mutex<Deadlines>,
     /// Lock it after `deadlines`.
@@ -79,7 +79,7 @@ enum LeaderLocation {
 impl Lessor {
     /// Creates the lessor for the member of `app`; `background` runs it.
     #[must_use]
-    pub fn new(app: &App) -> Self {
+    pub(crate) fn new(app: &App) -> Self {
         Self {
             app: app.clone(),
             deadlines: Mutex::default(),

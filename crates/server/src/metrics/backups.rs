@@ -47,7 +47,7 @@ impl BackupMetrics {
 }
 
 /// What this member knows about the changes that are saved between backups.
-pub struct ChangeMetrics {
+pub(crate) struct ChangeMetrics {
     /// `kelson_backup_changes_timestamp_seconds`: until when all changes are saved.
     pub saved_time: IntGauge,
 }

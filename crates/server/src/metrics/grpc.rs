@@ -127,7 +127,7 @@ const SHOWN_WHEN_USED: &[(&str, &[(&str, &str)])] = &[
 ];
 
 /// The metrics of one method. They are looked up once, so that a call costs a few atomic additions.
-pub struct MethodMetrics {
+pub(crate) struct MethodMetrics {
     /// `/service/method`.
     pub path: String,
     /// `unary`, `server_stream` or `bidi_stream`.
@@ -184,7 +184,7 @@ const TIMED: [(&str, &str); 24] = [
 ];
 
 /// All methods by their HTTP/2 path, `/service/method`.
-pub struct GrpcMetrics {
+pub(crate) struct GrpcMetrics {
     /// `etcd_server_request_duration_seconds` of transactions.
     pub txn: OutcomeDurations,
     /// The same for transactions that only read.
@@ -235,7 +235,7 @@ impl GrpcMetrics {
     /// Returns the metrics of a path. `None` if no service has it: such calls are not counted, so
     /// that clients cannot grow the registry.
     #[must_use]
-    pub fn method(&self, path: &str) -> Option<&Arc<MethodMetrics>> {
+    pub(crate) fn method(&self, path: &str) -> Option<&Arc<MethodMetrics>> {
         let GrpcMethod { kind, service, name, metrics } = self.methods.get(path)?;
         Some(metrics.get_or_init(|| Arc::new(self.families.method(kind, service, name))))
     }

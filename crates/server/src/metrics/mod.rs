@@ -3,9 +3,9 @@
 //! time, `grpc` counts gRPC calls, `peers` counts traffic between members, and `backups` has those of
 //! scheduled backups. Updating a metric never blocks a request.
 
-pub mod backups;
-pub mod grpc;
-pub mod peers;
+pub(crate) mod backups;
+pub(crate) mod grpc;
+pub(crate) mod peers;
 
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
@@ -20,7 +20,7 @@ use prometheus::{
 use tonic::Code;
 
 /// All metrics that code updates itself. Fields are named like the metric, without `etcd_`.
-pub struct Metrics {
+pub(crate) struct Metrics {
     registry: Registry,
     /// gRPC calls by method and code, updated by `grpc_layer`.
     pub grpc: grpc::GrpcMetrics,
@@ -89,7 +89,7 @@ impl Metrics {
     /// Creates all metrics with value zero. `extensive` means `--metrics=extensive`, which adds the
     /// histogram of handling times by method.
     #[must_use]
-    pub fn new(extensive: bool) -> Self {
+    pub(crate) fn new(extensive: bool) -> Self {
         let registry = Registry::new();
         let factory = MetricFactory { registry: &registry };
         Self {
@@ -204,7 +204,7 @@ impl Metrics {
     }
 
     /// The metrics of changes that are saved between backups. They are exported from the first call on.
-    pub fn backup_changes(&self) -> &backups::ChangeMetrics {
+    pub(crate) fn backup_changes(&self) -> &backups::ChangeMetrics {
         self.backup_changes.get_or_init(|| backups::ChangeMetrics::new(&self.registry))
     }
 
@@ -232,7 +232,7 @@ impl Metrics {
 
 /// Durations of successful and failed operations. As in etcd, each of the two histograms appears
 /// with its first duration. It is looked up once, so that an observation is cheap.
-pub struct OutcomeDurations {
+pub(crate) struct OutcomeDurations {
     family: HistogramVec,
     labels: Vec<String>,
     failed: OnceLock<Histogram>,
@@ -268,13 +268,13 @@ impl OutcomeDurations {
 
     /// Records an operation when the returned value is dropped. It begins now, and counts as failed
     /// unless it ends with [`RunningOperation::succeed`].
-    pub fn start(&self) -> RunningOperation<'_> {
+    pub(crate) fn start(&self) -> RunningOperation<'_> {
         RunningOperation { durations: self, start: Instant::now(), is_success: false }
     }
 }
 
 /// An operation whose duration is being measured.
-pub struct RunningOperation<'a> {
+pub(crate) struct RunningOperation<'a> {
     durations: &'a OutcomeDurations,
     start: Instant,
     is_success: bool,

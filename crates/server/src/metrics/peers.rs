@@ -14,7 +14,7 @@ use prometheus::{
 };
 
 /// Metrics of the other members.
-pub struct PeerMetrics {
+pub(crate) struct PeerMetrics {
     /// `etcd_network_peer_round_trip_time_seconds{To}`.
     pub round_trip: HistogramVec,
     /// `etcd_network_peer_sent_failures_total{To}`.
@@ -203,19 +203,19 @@ impl PeerMetrics {
 
 /// Bytes transferred since the last call of `take`.
 #[derive(Debug, Default)]
-pub struct Traffic {
+pub(crate) struct Traffic {
     sent: AtomicU64,
     received: AtomicU64,
 }
 
 impl Traffic {
     /// Adds written bytes.
-    pub fn sent(&self, bytes: usize) {
+    pub(crate) fn sent(&self, bytes: usize) {
         self.sent.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Adds read bytes.
-    pub fn received(&self, bytes: usize) {
+    pub(crate) fn received(&self, bytes: usize) {
         self.received.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
@@ -227,7 +227,7 @@ impl Traffic {
 /// Traffic of the connections that this member opened, by URL. It is mapped to members at scrape
 /// time, because a URL can move to another member while a connection is open.
 #[derive(Clone, Debug, Default)]
-pub struct TrafficByUrl(Arc<Mutex<HashMap<String, Arc<Traffic>>>>);
+pub(crate) struct TrafficByUrl(Arc<Mutex<HashMap<String, Arc<Traffic>>>>);
 
 impl TrafficByUrl {
     /// Returns the counters of a URL and creates them on first use. URLs come from the member list

@@ -34,7 +34,7 @@ const CLIENT_VERSIONS_MAX: usize = 16;
 
 /// All gRPC services, with metrics and deadlines.
 #[derive(Clone)]
-pub struct GrpcService {
+pub(crate) struct GrpcService {
     routes: Routes,
     direct: Arc<dyn DirectService>,
     counters: Arc<Counters>,
@@ -45,7 +45,7 @@ impl GrpcService {
     /// Wraps `routes`; `direct` serves some of their methods without them. Unary calls that take
     /// longer than `slow` are logged.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         (routes, direct): (Routes, Arc<dyn DirectService>),
         metrics: Arc<Metrics>,
         shutdown: Shutdown,
@@ -79,7 +79,7 @@ impl GrpcService {
 
     /// Whether a request is gRPC rather than plain HTTP.
     #[must_use]
-    pub fn is_grpc<B>(request: &Request<B>) -> bool {
+    pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
         let content_type = request.headers().get(http::header::CONTENT_TYPE);
         request.version() == http::Version::HTTP_2
             && content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
@@ -90,7 +90,7 @@ impl GrpcService {
     /// # Cancel safety
     /// If the client resets the stream, the future is dropped. This also drops the future of the
     /// service and counts the call as canceled.
-    pub async fn call<B>(&self, mut request: Request<B>) -> Response<tonic::body::Body>
+    pub(crate) async fn call<B>(&self, mut request: Request<B>) -> Response<tonic::body::Body>
     where
         B: Body<Data = Bytes> + Send + Unpin + 'static,
         B::Error: Into<StdError>,

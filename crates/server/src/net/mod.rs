@@ -4,10 +4,10 @@
 //! connections in order.
 
 mod counted_call;
-pub mod dial;
-pub mod direct;
-pub mod discovery;
-pub mod grpc_layer;
-pub mod listen;
+pub(crate) mod dial;
+pub(crate) mod direct;
+pub(crate) mod discovery;
+pub(crate) mod grpc_layer;
+pub(crate) mod listen;
 pub(crate) mod peer_layer;
 pub mod shutdown;

@@ -19,7 +19,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const REAL_TIME_SIGNALS: std::ops::RangeInclusive<i32> = 35..=64;
 
 /// Listens for SIGTERM and SIGINT.
-pub struct Signals {
+pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
 }
@@ -38,7 +38,7 @@ impl Signals {
     ///
     /// # Errors
     /// The system refuses to install a handler.
-    pub fn new() -> std::io::Result<Self> {
+    pub(crate) fn new() -> std::io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -49,7 +49,7 @@ impl Signals {
     ///
     /// # Cancel safety
     /// Cancel safe: the next call returns a signal that arrived in between.
-    pub async fn received(&mut self) -> StopSignal {
+    pub(crate) async fn received(&mut self) -> StopSignal {
         tokio::select! {
             _ = self.terminate.recv() => StopSignal::Terminate,
             _ = self.interrupt.recv() => StopSignal::Interrupt,
@@ -60,7 +60,7 @@ impl Signals {
 impl StopSignal {
     /// Name as Go prints it, for the log.
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Terminate => "terminated",
             Self::Interrupt => "interrupt",
@@ -128,7 +128,7 @@ pub(crate) fn signal_guard() -> std::io::Result<impl Fn() + Send + Sync> {
 
 /// The shutdown state of a running server, shared by its listeners and requests.
 #[derive(Clone)]
-pub struct Shutdown {
+pub(crate) struct Shutdown {
     stage: watch::Sender<ShutdownStage>,
     stopping: watch::Sender<bool>,
     in_flight: Arc<InFlight>,
@@ -154,7 +154,7 @@ struct InFlight {
 }
 
 /// A request or connection that shutdown waits for, until the guard is dropped.
-pub struct RequestGuard {
+pub(crate) struct RequestGuard {
     in_flight: Arc<InFlight>,
 }
 
@@ -172,7 +172,7 @@ impl Default for Shutdown {
 
 impl Shutdown {
     /// Begins the shutdown: listeners and connections accept nothing new, and long streams end.
-    pub fn begin(&self) {
+    pub(crate) fn begin(&self) {
         self.stopping.send_replace(true);
         self.stage.send_replace(ShutdownStage::Draining);
     }
@@ -180,12 +180,12 @@ impl Shutdown {
     /// Becomes true with [`Shutdown::begin`]; for services whose streams would not end by
     /// themselves.
     #[must_use]
-    pub fn stopping(&self) -> watch::Receiver<bool> {
+    pub(crate) fn stopping(&self) -> watch::Receiver<bool> {
         self.stopping.subscribe()
     }
 
     /// Drops all connections at once.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.stage.send_replace(ShutdownStage::Closing);
     }
 
@@ -193,7 +193,7 @@ impl Shutdown {
     ///
     /// # Cancel safety
     /// Cancel safe.
-    pub async fn begun(&self) {
+    pub(crate) async fn begun(&self) {
         self.reached(ShutdownStage::Draining).await;
     }
 
@@ -201,7 +201,7 @@ impl Shutdown {
     ///
     /// # Cancel safety
     /// Cancel safe.
-    pub async fn closed(&self) {
+    pub(crate) async fn closed(&self) {
         self.reached(ShutdownStage::Closing).await;
     }
 
@@ -213,13 +213,13 @@ impl Shutdown {
 
     /// Counts a unary request until the guard is dropped.
     #[must_use]
-    pub fn request(&self) -> RequestGuard {
+    pub(crate) fn request(&self) -> RequestGuard {
         RequestGuard::new(&self.in_flight)
     }
 
     /// Counts a connection until the guard is dropped.
     #[must_use]
-    pub fn connection(&self) -> RequestGuard {
+    pub(crate) fn connection(&self) -> RequestGuard {
         RequestGuard::new(&self.connections)
     }
 

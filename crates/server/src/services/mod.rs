@@ -2,11 +2,11 @@
 //! reads the store, and adds the response header. Connections and the metrics of calls are handled
 //! outside.
 
-pub mod admission;
-pub mod error_texts;
+pub(crate) mod admission;
+pub(crate) mod error_texts;
 mod etcd_quota;
 mod hashing;
-pub mod watch;
+pub(crate) mod watch;
 
 mod auth;
 pub(crate) mod backup;
@@ -28,12 +28,12 @@ mod lock;
 mod maintenance;
 pub(crate) mod member_query;
 pub(crate) mod migration;
-pub mod peer_urls;
+pub(crate) mod peer_urls;
 mod range_stream;
 mod reads;
 mod sizes;
 mod snapshot;
-pub mod validate;
+pub(crate) mod validate;
 mod writer;
 
 use std::sync::Arc;
@@ -58,7 +58,7 @@ use crate::quota::Quota;
 /// to the most frequent methods. Call it once per process, inside the runtime: the watch service
 /// starts its hub.
 #[must_use]
-pub fn for_clients(app: &App, lessor: Arc<Lessor>) -> (Routes, Arc<dyn DirectService>) {
+pub(crate) fn for_clients(app: &App, lessor: Arc<Lessor>) -> (Routes, Arc<dyn DirectService>) {
     let bytes_max = app.limits.max_decoding_bytes();
     // Each service has a type of its own, so that this cannot be a function.
     macro_rules! limited {

@@ -7,7 +7,7 @@ use kelson_api::Error;
 ///
 /// # Errors
 /// `MemberBadUrls` if the list is empty or a URL is not `scheme://host:port`.
-pub fn parse(urls: &[String]) -> Result<Vec<String>, Error> {
+pub(crate) fn parse(urls: &[String]) -> Result<Vec<String>, Error> {
     if urls.is_empty() {
         return Err(Error::MemberBadUrls);
     }

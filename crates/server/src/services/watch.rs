@@ -42,7 +42,7 @@ type NoReplies = futures::stream::Empty<Result<WatchReply, Status>>;
 /// Creates the Watch service for the member of `app`. Call it once per process, inside the runtime:
 /// it starts the hub, which runs until the server stops.
 #[must_use]
-pub fn server(app: &App) -> WatchServer {
+pub(crate) fn server(app: &App) -> WatchServer {
     let member = MemberSource { node: app.node.clone(), reader: app.reader.clone() };
     let (hub, handle) = Hub::new(member.clone(), Tuning::default());
     let hub = hub.counting_in(&app.activity.budget).following(&app.activity.read_notices);
@@ -196,7 +196,7 @@ async fn export_stats(
 
 /// The service as the router needs it. Clones share its state.
 #[derive(Clone)]
-pub struct WatchServer {
+pub(crate) struct WatchServer {
     service: Arc<WatchService>,
     max_decoding_bytes: usize,
 }
@@ -209,7 +209,8 @@ impl WatchServer {
 
     /// Counters of all watch streams.
     #[must_use]
-    pub fn stats(&self) -> Arc<WatchStats> {
+    #[cfg(test)]
+    pub(crate) fn stats(&self) -> Arc<WatchStats> {
         self.service.hub.stats().clone()
     }
 }

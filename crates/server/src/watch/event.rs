@@ -101,12 +101,12 @@ impl SharedRevision {
     }
 
     /// No event is later, and its watchers lack none up to here.
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.revised.revision
     }
 
     /// Rough size of the events. Unit: bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 

@@ -90,12 +90,13 @@ impl<T: Copy + Ord> IntervalIndex<T> {
     }
 
     /// How many entries there are.
-    pub fn len(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
     /// Whether there is no entry.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
@@ -115,7 +116,7 @@ impl<T: Copy + Ord> IntervalIndex<T> {
     }
 
     /// Removes `entry` from `range`; `false` if it is not there.
-    pub fn remove(&mut self, range: &KeyRange, entry: &T) -> bool {
+    pub(crate) fn remove(&mut self, range: &KeyRange, entry: &T) -> bool {
         let is_point = range.end == RangeEnd::Point;
         let entries = if is_point {
             self.points.get_mut(&range.start)

@@ -33,7 +33,7 @@ pub(crate) use response::WatchCodec;
 pub use response::WatchReply;
 pub(crate) use source::MemberSource;
 pub use source::{PreviousValues, WatchSource};
-pub use stats::WatchStats;
+pub(crate) use stats::WatchStats;
 pub(crate) use stream::RangeAuthorizer;
 pub use stream::{EndSignal, StreamOptions, WatchStream};
 pub use subscription::HubHandle;

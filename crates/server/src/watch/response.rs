@@ -48,7 +48,7 @@ impl WatchReply {
     }
 
     /// Size on the wire, without the frame around the message. Unit: bytes.
-    pub fn encoded_len(&self) -> usize {
+    pub(crate) fn encoded_len(&self) -> usize {
         self.head.encoded_len() + self.events.iter().map(Bytes::len).sum::<usize>()
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 /// The watch metrics. The gauges are signed because several tasks add and subtract, and a reader
 /// may see one half of a change without the other.
 #[derive(Debug, Default)]
-pub struct WatchStats {
+pub(crate) struct WatchStats {
     streams: AtomicI64,
     watchers: AtomicI64,
     slow_watchers: AtomicI64,
@@ -20,32 +20,33 @@ pub struct WatchStats {
 
 impl WatchStats {
     /// Open watch streams (`etcd_debugging_mvcc_watch_stream_total`).
-    pub fn streams(&self) -> i64 {
+    pub(crate) fn streams(&self) -> i64 {
         self.streams.load(Ordering::Relaxed)
     }
 
     /// Watchers of all streams (`etcd_debugging_mvcc_watcher_total`).
-    pub fn watchers(&self) -> i64 {
+    pub(crate) fn watchers(&self) -> i64 {
         self.watchers.load(Ordering::Relaxed)
     }
 
     /// Watchers that are behind and read history (`etcd_debugging_mvcc_slow_watcher_total`).
-    pub fn slow_watchers(&self) -> i64 {
+    pub(crate) fn slow_watchers(&self) -> i64 {
         self.slow_watchers.load(Ordering::Relaxed)
     }
 
     /// Events in the queues of streams (`etcd_debugging_mvcc_pending_events_total`).
-    pub fn pending_events(&self) -> i64 {
+    pub(crate) fn pending_events(&self) -> i64 {
         self.pending_events.load(Ordering::Relaxed)
     }
 
     /// Events handed to clients, once per watcher (`etcd_debugging_mvcc_events_total`).
-    pub fn events_sent(&self) -> u64 {
+    pub(crate) fn events_sent(&self) -> u64 {
         self.events_sent.load(Ordering::Relaxed)
     }
 
     /// How often watchers left the hub because the queue of their stream was full.
-    pub fn streams_overflowed(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn streams_overflowed(&self) -> u64 {
         self.streams_overflowed.load(Ordering::Relaxed)
     }
 

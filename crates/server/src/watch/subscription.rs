@@ -80,7 +80,7 @@ pub(super) struct Readers {
 
 impl HubHandle {
     /// Counters of all streams.
-    pub fn stats(&self) -> &Arc<WatchStats> {
+    pub(crate) fn stats(&self) -> &Arc<WatchStats> {
         &self.stats
     }
 

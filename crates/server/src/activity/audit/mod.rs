@@ -35,7 +35,7 @@ const TEXT_MAX: usize = 1024;
 const FLUSH_MAX: Duration = Duration::from_secs(5);
 
 /// The audit log of a member.
-pub struct Audit {
+pub(crate) struct Audit {
     file: Arc<AuditFile>,
     /// Takes the refusals for which `file` has no room.
     refused: Option<Arc<AuditFile>>,

@@ -25,8 +25,7 @@ pub(crate) use self::chunks::ChunkEncoder;
 pub(crate) use self::message::{NOT_PROTOBUF, PartialMessage, decode};
 use self::request_body::RequestBody;
 pub(crate) use self::request_body::{BodySender, channel};
-pub use self::requests::RequestSource;
-pub(crate) use self::requests::Requests;
+pub(crate) use self::requests::{RequestSource, Requests};
 use crate::activity::call::Call;
 
 /// Compression flag and length, before each message.
@@ -38,7 +37,7 @@ const SEND_MAX: usize = i32::MAX as usize;
 /// A method that can be called directly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are those of the API")]
-pub enum DirectMethod {
+pub(crate) enum DirectMethod {
     Range,
     Put,
     DeleteRange,
@@ -71,7 +70,7 @@ impl DirectMethod {
 }
 
 /// A call. `T` is the message of a unary one, and the requests of a stream.
-pub struct DirectRequest<'a, T> {
+pub(crate) struct DirectRequest<'a, T> {
     /// Its method.
     pub method: DirectMethod,
     /// Its headers.
@@ -87,7 +86,7 @@ pub struct DirectRequest<'a, T> {
 /// The response to a direct call.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the names are those of the API")]
-pub enum DirectReply {
+pub(crate) enum DirectReply {
     Range(RangeResponse),
     Put(PutResponse),
     DeleteRange(DeleteRangeResponse),
@@ -154,7 +153,7 @@ impl<M> From<M> for MessagePart<M> {
 }
 
 /// The responses of a stream.
-pub trait ReplyStream: Send {
+pub(crate) trait ReplyStream: Send {
     /// Appends messages that are ready, with their headers, up to some size; the next call continues
     /// a long one. Returns how many it has begun, and how the stream goes on.
     fn write(&mut self, context: &mut Context<'_>, out: &mut Vec<u8>) -> (u64, Progress);
@@ -188,7 +187,7 @@ pub(crate) fn trailers(status: Status) -> Frame<bytes::Bytes> {
 
 /// How a stream goes on.
 #[derive(Debug)]
-pub enum Progress {
+pub(crate) enum Progress {
     /// More messages are ready.
     Ready,
     /// The task is woken when there is more.
@@ -198,13 +197,13 @@ pub enum Progress {
 }
 
 /// The future of a unary call.
-pub type DirectFuture = BoxFuture<'static, Result<DirectReply, Status>>;
+pub(crate) type DirectFuture = BoxFuture<'static, Result<DirectReply, Status>>;
 
 /// The future of a stream's begin: it resolves when the call is admitted.
-pub type OpenFuture = BoxFuture<'static, Result<Box<dyn ReplyStream>, Status>>;
+pub(crate) type OpenFuture = BoxFuture<'static, Result<Box<dyn ReplyStream>, Status>>;
 
 /// The service behind the direct methods.
-pub trait DirectService: Send + Sync {
+pub(crate) trait DirectService: Send + Sync {
     /// Longest message that it accepts.
     fn message_bytes_max(&self) -> usize;
 

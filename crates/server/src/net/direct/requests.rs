@@ -17,7 +17,7 @@ use crate::activity::budget::CHUNK;
 use crate::activity::call::Call;
 
 /// Where the requests of a stream come from.
-pub struct RequestSource {
+pub(crate) struct RequestSource {
     /// The body of the call.
     pub(crate) body: RequestBody,
     /// Counts the messages.

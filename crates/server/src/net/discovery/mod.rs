@@ -3,6 +3,6 @@
 //! the list that `--initial-cluster` would contain. A member that already has data does not use
 //! discovery.
 
-pub mod service;
+pub(crate) mod service;
 
-pub use kelson_net::srv::{self, DiscoveryError, InitialMembers};
+pub(crate) use kelson_net::srv::{self, DiscoveryError, InitialMembers};

@@ -41,7 +41,7 @@ const REGISTERED_MAX: i64 = 1000;
 ///
 /// # Cancel safety
 /// If dropped, a registration that was already written remains.
-pub async fn discover(config: &Config) -> Result<InitialMembers, DiscoveryError> {
+pub(crate) async fn discover(config: &Config) -> Result<InitialMembers, DiscoveryError> {
     let session = DiscoverySession::new(config)?;
     let size = session.retry(|| session.size()).await?;
     let found = session.retry(|| session.registered()).await?;

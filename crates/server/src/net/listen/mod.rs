@@ -25,8 +25,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::connection::Connection;
 pub(crate) use self::half_close::HalfClose;
-pub use self::http2::GrpcSource;
-pub use self::rules::ConnectionRules;
+pub(crate) use self::http2::GrpcSource;
+pub(crate) use self::rules::ConnectionRules;
 use self::stream::AcceptedStream;
 use crate::net::shutdown::Shutdown;
 
@@ -44,11 +44,11 @@ const FILES_PER_CONNECTION_MAX: u64 = 8;
 const HANDSHAKES_MAX: usize = 512;
 
 /// A response of this server.
-pub type HttpResponse = Response<tonic::body::Body>;
+pub(crate) type HttpResponse = Response<tonic::body::Body>;
 
 /// Marks requests that arrived over TLS.
 #[derive(Clone, Copy, Debug)]
-pub struct OverTls;
+pub(crate) struct OverTls;
 
 /// The common name in the client certificate of a connection. The listener adds it to every request
 /// of a connection whose client presented a certificate.
@@ -57,13 +57,13 @@ pub(crate) struct ClientCommonName(pub Arc<str>);
 
 /// Limits the number of open client connections. All client listeners share it.
 #[derive(Clone, Debug)]
-pub struct ConnectionLimit(Arc<Semaphore>);
+pub(crate) struct ConnectionLimit(Arc<Semaphore>);
 
 impl ConnectionLimit {
     /// Raises the soft limit of open files to the hard limit, and allows as many connections, less
     /// `RESERVED_FILES`, but at least one for every `FILES_PER_CONNECTION_MAX` files.
     #[must_use]
-    pub fn from_open_files() -> Self {
+    pub(crate) fn from_open_files() -> Self {
         use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
         let limit = getrlimit(Resource::Nofile);
         let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
@@ -86,7 +86,7 @@ fn connections_within(files: u64) -> u64 {
 
 /// A bound socket.
 #[derive(Debug)]
-pub struct Listener {
+pub(crate) struct Listener {
     socket: ListenSocket,
     tls: Option<Arc<ServerTls>>,
     /// Also serve connections without TLS, even if there is a certificate.
@@ -106,7 +106,11 @@ impl Listener {
     /// # Errors
     /// The address is in use or not one of this machine, a name does not resolve, or the URL
     /// requires TLS but there is no certificate.
-    pub fn bind(url: &Url, config: &Config, tls: Option<&Arc<ServerTls>>) -> io::Result<Self> {
+    pub(crate) fn bind(
+        url: &Url,
+        config: &Config,
+        tls: Option<&Arc<ServerTls>>,
+    ) -> io::Result<Self> {
         let socket = if url.is_unix() {
             // The socket file of a dead process would prevent binding.
             let _was_absent = std::fs::remove_file(url.host());
@@ -122,7 +126,7 @@ impl Listener {
     ///
     /// # Errors
     /// As for `bind`, with the URL.
-    pub fn bind_all(
+    pub(crate) fn bind_all(
         urls: &[Url],
         config: &Config,
         tls: Option<&Arc<ServerTls>>,
@@ -153,19 +157,19 @@ impl Listener {
 
     /// Whether the listener serves connections without TLS, and with TLS.
     #[must_use]
-    pub fn serves(&self) -> (bool, bool) {
+    pub(crate) fn serves(&self) -> (bool, bool) {
         (self.takes_plain, self.tls.is_some())
     }
 
     /// The URL it was bound to.
     #[must_use]
-    pub fn url(&self) -> &Url {
+    pub(crate) fn url(&self) -> &Url {
         &self.url
     }
 
     /// The bound address; `None` for a Unix socket.
     #[must_use]
-    pub fn local_addr(&self) -> Option<SocketAddr> {
+    pub(crate) fn local_addr(&self) -> Option<SocketAddr> {
         match &self.socket {
             ListenSocket::Tcp(listener) => listener.local_addr().ok(),
             ListenSocket::Unix(_) => None,
@@ -174,7 +178,7 @@ impl Listener {
 
     /// Serves connections until the shutdown begins, then returns. Open connections continue until
     /// they are drained or closed. `grpc` has the services that clients may call directly.
-    pub async fn serve<H, F>(
+    pub(crate) async fn serve<H, F>(
         self,
         rules: ConnectionRules,
         limit: Option<ConnectionLimit>,

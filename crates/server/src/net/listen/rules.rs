@@ -26,7 +26,7 @@ const PING_MIN_TIME_DEFAULT: Duration = Duration::from_secs(300);
 
 /// Settings of the connections of a listener.
 #[derive(Clone, Debug)]
-pub struct ConnectionRules {
+pub(crate) struct ConnectionRules {
     max_concurrent_streams: u32,
     keepalive_interval: Option<Duration>,
     keepalive_timeout: Duration,
@@ -45,7 +45,7 @@ pub struct ConnectionRules {
 impl ConnectionRules {
     /// Takes the settings from the flags.
     #[must_use]
-    pub fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let interval = config.grpc_keepalive_interval;
         let timeout = config.grpc_keepalive_timeout;
         let is_on = !interval.is_zero() && !timeout.is_zero();
@@ -69,7 +69,7 @@ impl ConnectionRules {
     /// The same rules for a listener that serves gRPC and HTTP. There, etcd hands connections over
     /// TLS to a server that does not count pings, and clients like jetcd ping idle connections.
     #[must_use]
-    pub fn serving_http(&self) -> Self {
+    pub(crate) fn serving_http(&self) -> Self {
         Self { takes_pings_over_tls: true, ..self.clone() }
     }
 

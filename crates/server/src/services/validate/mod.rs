@@ -16,7 +16,7 @@ use kelson_api::etcdserverpb::{
 ///
 /// # Errors
 /// `EmptyKey`, `InvalidSortOption`.
-pub fn range(request: &RangeRequest) -> Result<(), Error> {
+pub(crate) fn range(request: &RangeRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
     }
@@ -29,7 +29,7 @@ pub fn range(request: &RangeRequest) -> Result<(), Error> {
 ///
 /// # Errors
 /// As [`range`], then `StreamSort`, then `StreamFilter`.
-pub fn range_stream(request: &RangeRequest) -> Result<(), Error> {
+pub(crate) fn range_stream(request: &RangeRequest) -> Result<(), Error> {
     range(request)?;
     // Without a sort order the keys come in key order, whatever the sort target.
     let by_key = request.sort_target == SortTarget::Key as i32;
@@ -51,7 +51,7 @@ pub fn range_stream(request: &RangeRequest) -> Result<(), Error> {
 ///
 /// # Errors
 /// `EmptyKey`, `ValueProvided`, `LeaseProvided`.
-pub fn put(request: &PutRequest) -> Result<(), Error> {
+pub(crate) fn put(request: &PutRequest) -> Result<(), Error> {
     if request.key.is_empty() {
         return Err(Error::EmptyKey);
     }
@@ -68,7 +68,7 @@ pub fn put(request: &PutRequest) -> Result<(), Error> {
 ///
 /// # Errors
 /// `EmptyKey`.
-pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), Error> {
+pub(crate) fn delete_range(request: &DeleteRangeRequest) -> Result<(), Error> {
     if request.key.is_empty() { Err(Error::EmptyKey) } else { Ok(()) }
 }
 
@@ -83,7 +83,7 @@ const LEVELS_MAX: usize = 32;
 /// # Errors
 /// `TooManyOps`, the errors of the single operations, `KeyNotFound` for an empty operation,
 /// `DuplicateKey`.
-pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
+pub(crate) fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     check_level(request, max_ops, LEVELS_MAX)?;
     changed_keys(&request.success)?;
     changed_keys(&request.failure)?;

@@ -164,7 +164,7 @@ where
     }
 
     /// The next response; `None` after the end of the stream or after its error.
-    pub async fn next(&mut self) -> Option<Result<WatchReply, Status>> {
+    pub(crate) async fn next(&mut self) -> Option<Result<WatchReply, Status>> {
         loop {
             let ReplyPart { head, fields, remaining } = match self.next_part().await? {
                 Ok(part) => part,

@@ -71,7 +71,7 @@ thread_local! {
 }
 
 /// The gRPC services; `None` until the member can serve clients.
-pub type GrpcSource = watch::Receiver<Option<GrpcService>>;
+pub(crate) type GrpcSource = watch::Receiver<Option<GrpcService>>;
 
 /// What the server knows of the client.
 #[derive(Clone)]
