@@ -206,7 +206,7 @@ impl DataDir {
     }
 
     /// Directory of the state.
-    pub fn state_dir(&self) -> PathBuf {
+    pub(crate) fn state_dir(&self) -> PathBuf {
         self.member_dir.join("state")
     }
 

@@ -4,7 +4,7 @@
 use super::journal::TableChange;
 use super::reader::Reader;
 use super::view::next_revision_key;
-use crate::base::types::{AuthRows, Fatal, Position, RevisionKey, Row};
+use crate::base::types::{Fatal, Position, RevisionKey, Row};
 
 /// Limits of what is read from disk in one step.
 const SCAN_ROWS: usize = 1000;
@@ -12,7 +12,7 @@ const SCAN_BYTES: usize = 1 << 20;
 
 impl Reader {
     /// The newest revision that [`Self::rows_after`] has. This member has acknowledged no later one.
-    pub fn complete_revision(&self) -> i64 {
+    pub(crate) fn complete_revision(&self) -> i64 {
         // A revision may be visible before the persister has it, and the other way round.
         self.state.persister().newest_revision().min(self.revision())
     }
@@ -71,10 +71,5 @@ impl Reader {
     /// outside the journal.
     pub fn tables_digest(&self, at: Position) -> Option<u64> {
         self.state.journal.lock().digest(at)
-    }
-
-    /// Users and roles.
-    pub fn auth_rows(&self) -> AuthRows {
-        self.state.auth.read().rows()
     }
 }

@@ -72,8 +72,6 @@ pub(crate) struct State {
     /// Changes when a lease is granted or revoked.
     pub(crate) lease_changes: watch::Sender<u64>,
     pub(crate) journal: Mutex<Journal>,
-    /// The disk had no room for the last state that another member has sent.
-    pub(crate) was_transfer_refused: Arc<AtomicBool>,
     pub(crate) counters: StoreCounters,
     pub(crate) times: StateTimes,
     pub(crate) storage: StorageConfig,

@@ -233,8 +233,6 @@ impl Store {
         let end = Position { revision: self.state.current(), entry: id.index };
         self.state.journal.lock().add(noted, end);
         *self.state.applied.write() = id;
-        // The log may serve again, for example that of another leader.
-        self.state.was_transfer_refused.store(false, Ordering::Relaxed);
         self.state.chains.write().push(id.index, chain);
         if self.scratch.capacity() > SCRATCH_MAX {
             self.scratch = Vec::new();
@@ -308,7 +306,6 @@ impl Store {
         };
         drop(loading);
         state.count_costs();
-        state.was_transfer_refused.store(false, Ordering::Relaxed);
         state.restart_journal();
         state.announce_lease_change();
         self.free_in_background(move || drop((old, loaded)))?;
@@ -338,11 +335,6 @@ impl Store {
     /// The state that readers share.
     pub(crate) fn state(&self) -> &Arc<State> {
         &self.state
-    }
-
-    /// A reader of this store.
-    pub fn reader(&self) -> Reader {
-        Reader::new(self.state.clone())
     }
 
     /// Makes a final checkpoint and ends the background threads. Readers can still read what is in
@@ -415,7 +407,6 @@ pub(crate) fn assemble(
         installed: RwLock::new(loaded.installed),
         lease_changes: watch::Sender::new(0),
         journal: Default::default(),
-        was_transfer_refused: Arc::default(),
         counters: StoreCounters::default(),
         times: StateTimes::new(options.slow_apply),
         storage,

@@ -78,19 +78,10 @@ impl StreamedRange {
         self.more
     }
 
-    /// The next chunk of up to `keys` keys (at least one). May read the disk and block. Returns
-    /// empty chunks after the last one.
-    ///
-    /// # Errors
-    /// `Compacted` if a compaction has passed the revision; `Stopped` if this member is failing.
-    pub fn next_chunk(&mut self, keys: usize) -> Result<StreamChunk, Error> {
-        self.next_chunk_within(keys, usize::MAX)
-    }
-
     /// About the bytes of the chunk that [`StreamedRange::next_chunk_within`] would return.
     ///
     /// # Errors
-    /// As `next_chunk`.
+    /// As there.
     pub fn next_bytes(&self, bytes: usize) -> Result<usize, Error> {
         let mut walk = self.walk.clone();
         let mut found = Vec::new();
@@ -105,10 +96,11 @@ impl StreamedRange {
         Ok(total)
     }
 
-    /// As [`StreamedRange::next_chunk`], but the chunk also ends with the row that uses up `bytes`.
+    /// The next chunk of up to `keys` keys (at least one), which also ends with the row that uses up
+    /// `bytes`. May read the disk and block. Returns empty chunks after the last one.
     ///
     /// # Errors
-    /// As `next_chunk`.
+    /// `Compacted` if a compaction has passed the revision; `Stopped` if this member is failing.
     pub fn next_chunk_within(&mut self, keys: usize, bytes: usize) -> Result<StreamChunk, Error> {
         let wanted = keys.max(1).min(self.remaining);
         let mut found = Vec::new();

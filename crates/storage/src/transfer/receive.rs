@@ -5,7 +5,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::Member;
@@ -50,8 +49,6 @@ pub(crate) struct GenerationDraft {
     waiting: Vec<Pair>,
     waiting_compressed: CompressedRows,
     waiting_bytes: usize,
-    /// Says whether the disk has lacked room for it.
-    was_refused: Arc<AtomicBool>,
     is_kept: bool,
     _claim: GenerationClaim,
 }
@@ -62,11 +59,10 @@ impl GenerationDraft {
     fn new(
         state_dir: &StateDir,
         written_bytes: u64,
-        was_refused: Arc<AtomicBool>,
         dir: impl FnOnce() -> Result<PathBuf, TransferError>,
     ) -> Result<Self, TransferError> {
         let claim = state_dir.claim().ok_or(TransferError::Busy)?;
-        demand_room(state_dir, &was_refused)?;
+        demand_room(state_dir)?;
         let dir = dir()?;
         let path = dir.clone();
         let cache_bytes = state_dir.cache_bytes;
@@ -82,7 +78,6 @@ impl GenerationDraft {
             waiting: Vec::new(),
             waiting_compressed: Vec::new(),
             waiting_bytes: 0,
-            was_refused,
             is_kept: false,
             _claim: claim,
         })
@@ -110,7 +105,7 @@ impl GenerationDraft {
     }
 
     fn flush(&mut self) -> Result<(), TransferError> {
-        demand_room(&self.state_dir, &self.was_refused)?;
+        demand_room(&self.state_dir)?;
         self.waiting_bytes = 0;
         self.copy.put_compressed(std::mem::take(&mut self.waiting_compressed))?;
         Ok(self.copy.put(std::mem::take(&mut self.waiting))?)
@@ -127,9 +122,8 @@ impl GenerationDraft {
 }
 
 /// The engine cannot recover from a full disk.
-fn demand_room(state_dir: &StateDir, was_refused: &AtomicBool) -> Result<(), TransferError> {
+fn demand_room(state_dir: &StateDir) -> Result<(), TransferError> {
     let has_room = disk_space::has_room_to_copy(&state_dir.path);
-    was_refused.fetch_or(!has_room, Ordering::Relaxed);
     if has_room { Ok(()) } else { Err(TransferError::NoSpace) }
 }
 
@@ -200,13 +194,7 @@ impl StoreMaintenance {
                 current.ok_or_else(|| TransferError::Storage("there is no state".into()))?;
             Ok(generation::next_generation(&storage.state_dir, &current)?)
         };
-        let was_refused = self.state.was_transfer_refused.clone();
-        let draft = GenerationDraft::new(
-            &storage.state_dir,
-            storage.persist.written_bytes,
-            was_refused,
-            dir,
-        )?;
+        let draft = GenerationDraft::new(&storage.state_dir, storage.persist.written_bytes, dir)?;
         Ok(StateReceiver { draft, stage: ReceiveStage::Head, number: 0 })
     }
 }
@@ -218,7 +206,7 @@ impl StateReceiver {
         written_bytes: u64,
     ) -> Result<Self, TransferError> {
         let dir = || Ok(generation::first_generation(state_dir));
-        let draft = GenerationDraft::new(state_dir, written_bytes, Arc::default(), dir)?;
+        let draft = GenerationDraft::new(state_dir, written_bytes, dir)?;
         Ok(Self { draft, stage: ReceiveStage::Head, number: 0 })
     }
 

@@ -94,11 +94,6 @@ impl StateSender {
         self.head.applied
     }
 
-    /// The store revision of the transferred state.
-    pub fn revision(&self) -> i64 {
-        self.head.revision
-    }
-
     /// The raft membership of the transferred state, and the log position of that change.
     pub fn membership(&self) -> Option<(LogId, Bytes)> {
         self.membership.clone()

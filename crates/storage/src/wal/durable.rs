@@ -69,7 +69,7 @@ impl DurableIndexPublisher {
     }
 
     /// Makes all current and later waits for an index that is not yet durable return false.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let _guard = self.0.lock.lock();
         self.0.closed.store(true, Ordering::Release);
         self.0.changed.notify_all();

@@ -224,7 +224,7 @@ fn a_stream_with_a_target_and_no_order_sorts_each_chunk_and_loses_nothing() {
     let chunks = |request: RangeRequest| {
         let mut stream = fixture.reader.range_chunks(&request).expect("readable");
         let next = || {
-            let chunk = stream.next_chunk(2).expect("readable");
+            let chunk = stream.next_chunk_within(2, usize::MAX).expect("readable");
             let keys = chunk.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned());
             keys.collect::<String>()
         };

@@ -60,9 +60,4 @@ impl Persister {
         space.wanted_bytes += unflushed + deletion_bytes + tree_bytes.saturating_sub(copy_bytes);
         Some(space)
     }
-
-    /// Whether a checkpoint waits for disk space.
-    pub(crate) fn lacks_room(&self) -> bool {
-        self.shared.queue.lock().lacks_room
-    }
 }

@@ -67,16 +67,6 @@ impl Auth {
         auth
     }
 
-    /// Users and roles as on disk.
-    pub(crate) fn rows(&self) -> AuthRows {
-        AuthRows {
-            enabled: Some(self.is_enabled),
-            revision: Some(self.revision),
-            users: self.users.values().cloned().collect(),
-            roles: self.roles.values().cloned().collect(),
-        }
-    }
-
     /// Recomputes the permissions of one user.
     fn refresh(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else {

@@ -58,13 +58,6 @@ impl Reader {
         self.state.persister().disk_space(self.state.memory.deletion_disk())
     }
 
-    /// Whether the state cannot catch up for lack of disk space: a checkpoint waits for it, or another
-    /// member's state has not fitted beside this one.
-    pub fn lacks_disk_space(&self) -> bool {
-        self.state.persister().lacks_room()
-            || self.state.was_transfer_refused.load(Ordering::Relaxed)
-    }
-
     /// Durations of the checkpoints since the last call.
     pub fn take_checkpoints(&self) -> Vec<Duration> {
         self.state.persister().take_checkpoints()

@@ -79,7 +79,7 @@ fn check_states(fixture: &Fixture, states: &BTreeMap<i64, BTreeMap<String, i64>>
             let mut stream = fixture.reader.range_chunks(&request).expect("readable");
             let mut streamed = Vec::new();
             loop {
-                let chunk = stream.next_chunk(270).expect("readable");
+                let chunk = stream.next_chunk_within(270, usize::MAX).expect("readable");
                 streamed.extend(chunk.kvs);
                 if chunk.is_last {
                     break;
@@ -160,7 +160,7 @@ fn read_until(reader: &Reader, stop: &AtomicBool) -> u64 {
         };
         let mut streamed = Vec::new();
         let ended = loop {
-            match stream.next_chunk(37) {
+            match stream.next_chunk_within(37, usize::MAX) {
                 Ok(chunk) => {
                     streamed.extend(chunk.kvs);
                     if chunk.is_last {

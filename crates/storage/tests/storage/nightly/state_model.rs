@@ -204,7 +204,7 @@ fn check_stream(fixture: &Fixture, model: &Model, revision: i64, limit: i64, chu
     let streamed = fixture.reader.range_chunks(&request).and_then(|mut stream| {
         let mut kvs = Vec::new();
         loop {
-            let part = stream.next_chunk(chunk)?;
+            let part = stream.next_chunk_within(chunk, usize::MAX)?;
             assert!(part.kvs.len() <= chunk);
             kvs.extend(part.kvs);
             if part.is_last {
