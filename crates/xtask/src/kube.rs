@@ -38,7 +38,7 @@ pub(crate) fn with_controllers(server: &Path, pattern: &str) -> Result<(), Strin
     run_command(command.env("KUBE_CONTROLLER_MANAGER_BIN", bin.join("kube-controller-manager")))
 }
 
-/// The command for the tests of [`test`].
+/// The command for the tests of [`test()`].
 pub(crate) fn command(server: &Path, pattern: &str) -> Result<Command, String> {
     Ok(command_with(server, pattern, &apiserver()?))
 }
