@@ -38,7 +38,7 @@ pub(super) async fn propose(link: &EtcdLink, entry: RaftEntry) {
             let leader = next_leader(local).await.map_err(text)?;
             if leader != local.identity.member_id {
                 let term = Term(local.status.borrow().term);
-                let unsettled = local.forwarder.number_for(leader, term);
+                let unsettled = local.forwarder.number_for(leader);
                 let batch = match unsettled {
                     Some(_) => bind(Binding { term, is_repeat: false }, &commands.0),
                     None => commands.0.clone(),

@@ -3,8 +3,6 @@
 //! decides what to do about it.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -40,8 +38,7 @@ pub struct Binding {
     pub is_repeat: bool,
 }
 
-/// No protobuf message begins with 0 or 1. So a version that does not know the condition refuses the
-/// batch, where it would ignore an unknown field.
+/// Puts the condition before a batch. No protobuf message begins with 0 or 1, so [`unbind`] can tell.
 pub fn bind(Binding { term, is_repeat }: Binding, batch: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(9 + batch.len());
     bytes.extend([u8::from(is_repeat)].into_iter().chain(term.0.to_be_bytes()));
@@ -98,8 +95,6 @@ const NO_OUTCOME: ProposeError = ProposeError::Unknown(Error::TimeoutLeaderFailu
 #[derive(Clone)]
 pub struct Forwarder {
     peers: Peers,
-    /// The last term whose leader has refused a bound batch.
-    unbound_term: Arc<AtomicU64>,
     numbering: Arc<Numbering>,
     /// Maximum time for an answer.
     timeout: Duration,
@@ -108,19 +103,12 @@ pub struct Forwarder {
 impl Forwarder {
     /// `process` is a random number.
     pub(crate) fn new(peers: Peers, process: u64, timeout: Duration) -> Forwarder {
-        Forwarder {
-            peers,
-            unbound_term: Arc::default(),
-            numbering: Numbering::new(process),
-            timeout,
-        }
+        Forwarder { peers, numbering: Numbering::new(process), timeout }
     }
 
-    /// The number for a batch, if the leader of this term may take one from [`bind`].
-    pub fn number_for(&self, leader: u64, Term(term): Term) -> Option<Unsettled> {
-        let may_bind =
-            self.unbound_term.load(Relaxed) != term && self.peers.link_to_etcd(leader).is_none();
-        may_bind.then(|| self.numbering.next())
+    /// The number for a batch from [`bind`]. `None` for a leader that runs etcd, which takes no such batch.
+    pub fn number_for(&self, leader: u64) -> Option<Unsettled> {
+        self.peers.link_to_etcd(leader).is_none().then(|| self.numbering.next())
     }
 
     /// Sends an encoded batch to the leader. Returns once the leader has applied it; this member
@@ -128,7 +116,6 @@ impl Forwarder {
     ///
     /// # Errors
     /// `NotProposed` with `NotLeader`: no copy has entered the log or will, so send it to the next leader.
-    /// With `NotCapable`: this leader takes no repeats, and an earlier copy may be in its log.
     pub async fn forward_batch(
         &self,
         leader: u64,
@@ -143,15 +130,6 @@ impl Forwarder {
             number.write(request.metadata_mut());
         }
         let answer = self.in_time(client.forward(request)).await;
-        if let (Some(binding), Err(status)) = (binding, &answer)
-            && status.code() == tonic::Code::InvalidArgument
-        {
-            if binding.is_repeat {
-                return Err(ProposeError::NotProposed(Error::NotCapable));
-            }
-            self.unbound_term.store(binding.term.0, Relaxed);
-            return Err(NOT_LEADER);
-        }
         let has = |key| answer.as_ref().is_ok_and(|reply| reply.metadata().contains_key(key));
         let lacks_space = has(NO_SPACE);
         let is_first = binding.is_none_or(|binding| !binding.is_repeat);

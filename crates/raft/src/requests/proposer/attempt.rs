@@ -72,7 +72,7 @@ impl Attempt {
         permit: OwnedSemaphorePermit,
     ) {
         let progress = &self.proposer.progress;
-        let unsettled = forwarder.number_for(leader, self.term);
+        let unsettled = forwarder.number_for(leader);
         let outcome = match &unsettled {
             Some(unsettled) => tokio::select! {
                 biased;
@@ -129,7 +129,6 @@ impl Attempt {
             }
             match send(true).await {
                 Err(ProposeError::Unknown(_)) => {}
-                Err(ProposeError::NotProposed(Error::NotCapable)) => return Err(UNKNOWN),
                 outcome => return outcome,
             }
         }
