@@ -16,7 +16,7 @@ use super::auth::check::{check_command, check_keys};
 use super::auth::commands;
 use super::compact::ticket;
 use super::state::{RequestError, State};
-use super::txn::{self, TxnTarget};
+use super::txn;
 use super::write::CommandWriter;
 use crate::base::failpoint;
 use crate::base::types::{
@@ -127,7 +127,7 @@ fn transact(writer: &mut CommandWriter<'_>, request: &TxnRequest) -> Result<Repl
     let branch = txn::select_branch(writer.state, request, revision)?;
     txn::check(writer.state, request, &branch, revision)?;
     branch.count(writer.state, request, writer.is_awaited);
-    txn::run(&mut TxnTarget::Command(writer), request, &branch).map(Reply::Txn)
+    txn::run(writer, request, &branch).map(Reply::Txn)
 }
 
 fn compact(

@@ -219,66 +219,41 @@ pub(crate) fn check_lease(state: &State, request: &PutRequest) -> Result<(), Err
     Ok(())
 }
 
-/// What a transaction runs on.
-pub(crate) enum TxnTarget<'a, 'w> {
-    /// A command of the log, which may write.
-    Command(&'a mut CommandWriter<'w>),
-    /// The state at one revision.
-    ReadOnly(&'a State, i64),
-}
-
-impl TxnTarget<'_, '_> {
-    /// The state to read, and the revision to read it at.
-    fn state(&self) -> (&State, i64) {
-        match self {
-            Self::Command(writer) => (writer.state, writer.revision()),
-            Self::ReadOnly(state, revision) => (state, *revision),
-        }
-    }
-}
-
 /// Runs the selected operations, which were checked before.
 pub(crate) fn run(
-    target: &mut TxnTarget<'_, '_>,
+    writer: &mut CommandWriter<'_>,
     txn: &TxnRequest,
     branch: &SelectedBranch,
 ) -> Result<TxnResponse, RequestError> {
     let mut nested = branch.nested.iter();
     let mut responses = Vec::new();
     for operation in branch.operations(txn) {
-        let response = match (&operation.request, &mut *target) {
-            (Some(Request::RequestRange(_)), TxnTarget::Command(writer)) if !writer.is_awaited => {
-                None
-            }
-            (Some(Request::RequestRange(request)), target) => {
-                let (state, revision) = target.state();
-                count(&state.counters.ranges, 1);
-                let mut response = range(state, request, revision)?;
+        let response = match &operation.request {
+            Some(Request::RequestRange(_)) if !writer.is_awaited => None,
+            Some(Request::RequestRange(request)) => {
+                let revision = writer.revision();
+                count(&writer.state.counters.ranges, 1);
+                let mut response = range(writer.state, request, revision)?;
                 response.header = header(revision);
                 Some(Response::ResponseRange(response))
             }
-            (Some(Request::RequestPut(request)), TxnTarget::Command(writer)) => {
+            Some(Request::RequestPut(request)) => {
                 let mut response = put(writer, request)?;
                 response.header = header(writer.revision());
                 Some(Response::ResponsePut(response))
             }
-            (Some(Request::RequestDeleteRange(request)), TxnTarget::Command(writer)) => {
+            Some(Request::RequestDeleteRange(request)) => {
                 let mut response = delete_range(writer, request)?;
                 response.header = header(writer.revision());
                 Some(Response::ResponseDeleteRange(response))
             }
-            (Some(Request::RequestTxn(inner)), target) => {
+            Some(Request::RequestTxn(inner)) => {
                 let branch = nested.next().expect("one choice for each nested transaction");
-                let mut response = run(target, inner, branch)?;
+                let mut response = run(writer, inner, branch)?;
                 response.header = Some(ResponseHeader::default());
                 Some(Response::ResponseTxn(response))
             }
-            // A transaction that writes is always a command.
-            (
-                Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)),
-                TxnTarget::ReadOnly(..),
-            )
-            | (None, _) => None,
+            None => None,
         };
         responses.push(ResponseOp { response });
     }

@@ -356,11 +356,11 @@ fn a_negative_revision_is_free_until_the_first_compaction() {
     let mut fixture = Fixture::new();
     fixture.ok(put_op("a", "1"));
     let read = || txn(vec![range_in("a", -1)]);
-    assert!(fixture.reader.txn_read_only(&read()).is_ok());
+    assert!(fixture.reader.list_txn(&read(), usize::MAX).is_ok());
     let too_low = txn(vec![range_in("a", -5)]);
-    assert_eq!(fixture.reader.txn_read_only(&too_low).expect_err("refused"), Error::Compacted);
+    assert_eq!(fixture.reader.list_txn(&too_low, usize::MAX).err(), Some(Error::Compacted));
     fixture.ok(compact_op(1));
-    assert_eq!(fixture.reader.txn_read_only(&read()).expect_err("refused"), Error::Compacted);
+    assert_eq!(fixture.reader.list_txn(&read(), usize::MAX).err(), Some(Error::Compacted));
     assert_eq!(fixture.range(RangeRequest { revision: -7, ..get("a", "") }).count, 1);
 }
 
@@ -463,7 +463,7 @@ fn alarms_refuse_only_the_commands_that_they_should() {
         assert_eq!(fixture.refused(op), Error::Corrupt);
     }
     assert_eq!(fixture.refused(Op::Txn(txn(vec![range_in("a", 0)]))), Error::Corrupt);
-    assert!(fixture.reader.txn_read_only(&txn(vec![range_in("a", 0)])).is_ok());
+    assert!(fixture.reader.list_txn(&txn(vec![range_in("a", 0)]), usize::MAX).is_ok());
     let Reply::Alarm(listed) = fixture.reply(alarm_op(0, 0, AlarmType::None)) else {
         panic!("alarms")
     };

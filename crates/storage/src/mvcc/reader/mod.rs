@@ -10,13 +10,12 @@ mod leases;
 use std::sync::Arc;
 
 use kelson_api::Error;
-use kelson_api::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use kelson_api::etcdserverpb::{RangeRequest, RangeResponse};
 use tokio::sync::watch;
 
 use super::compact::{RevisionPin, ticket};
 use super::range::range;
 use super::state::{RequestError, State, count};
-use super::txn::{self, TxnTarget};
 use crate::base::types::{CompactionTicket, LogId};
 
 /// The events of a huge revision take more memory than this. Unit: bytes.
@@ -107,20 +106,6 @@ impl Reader {
                 Err(failure) => return Err(client_error(failure)),
             }
         }
-    }
-
-    /// Answers a read-only transaction. Also returns the store revision at the time of the read.
-    /// May read the disk and take long unless `is_quick_txn`.
-    ///
-    /// # Errors
-    /// As `range`.
-    pub fn txn_read_only(&self, request: &TxnRequest) -> Result<(TxnResponse, i64), Error> {
-        self.at_newest(0, |revision| {
-            let branch = txn::select_branch(&self.state, request, revision)?;
-            txn::check(&self.state, request, &branch, revision)?;
-            branch.count_read(&self.state, request);
-            txn::run(&mut TxnTarget::ReadOnly(&self.state, revision), request, &branch)
-        })
     }
 
     /// Keeps the rows of a revision on disk until the pin is dropped.

@@ -298,7 +298,7 @@ fn check_read_only(fixture: &Fixture, model: &mut Model, request: TxnRequest) {
     let revision = model.revision();
     let expected = model.apply(&Op::Txn(request.clone()));
     assert_eq!(model.revision(), revision, "the model agrees that it only reads");
-    let found = fixture.reader.txn_read_only(&request).map(|(response, read_at)| {
+    let found = fixture.reader.list_txn(&request, usize::MAX).map(|((response, _), read_at)| {
         assert_eq!(read_at, revision);
         Answer::Txn(response)
     });
