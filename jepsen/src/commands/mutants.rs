@@ -215,6 +215,7 @@ impl Runner {
                 command.current_dir(copy().0.join("crates/storage"));
             }
             "kelson-server:" => command = self.single(&["copy/own/kelson_server"], words)?,
+            "kelson-backup:" => command = self.single(&["copy/own/kelson_backup"], words)?,
             _ => command = self.single(&["test/members", "test/etcd"], test)?,
         }
         Ok(command)
