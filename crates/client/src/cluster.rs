@@ -15,7 +15,7 @@ use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use crate::calls::Call;
 use crate::connect::{Address, AuthToken, AuthenticatedChannel, Connector, TlsOptions};
@@ -186,13 +186,30 @@ impl Client {
         let done = tokio::time::timeout_at(deadline, work).await;
         // The server, which knows the time limit, may give up a little earlier.
         let is_late = || deadline.saturating_duration_since(Instant::now()) < RETRY_PAUSE;
-        match done {
-            Ok(Err(CallError::Status(_))) if is_late() => {}
-            Ok(done) => return done,
-            Err(_) => self.warn_about_refusals(),
-        }
+        let done = match done {
+            Ok(Err(CallError::Status(_))) if is_late() => Err(CallError::DeadlineExceeded),
+            Ok(done) => done,
+            Err(_) => {
+                self.warn_about_refusals();
+                Err(CallError::DeadlineExceeded)
+            }
+        };
+        done.inspect_err(|error| match error {
+            CallError::DeadlineExceeded => self.warn_about_silence(),
+            CallError::Status(status) if status.code() == Code::DeadlineExceeded => {
+                self.warn_about_silence();
+            }
+            CallError::Status(_) | CallError::Canceled => {}
+        })
+    }
+
+    /// Names the endpoint that has used up the time, if there are others.
+    fn warn_about_silence(&self) {
         let endpoints = &self.shared.options.endpoints;
-        if let Some((index, _)) = &self.shared.connection.lock().current
+        let connection = self.shared.connection.lock();
+        let current = connection.current.as_ref().map(|(index, _)| index);
+        if let Some(index) = current.or(connection.failed.last())
+            && connection.refusals.is_empty()
             && endpoints.len() > 1
         {
             let endpoint = &endpoints[*index];
@@ -200,7 +217,6 @@ impl Client {
                 "warning: {endpoint} has not answered in time; if it has no leader, leave it out"
             );
         }
-        Err(CallError::DeadlineExceeded)
     }
 
     async fn attempts(
