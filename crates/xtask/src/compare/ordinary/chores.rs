@@ -18,7 +18,7 @@ use crate::servers;
 const MIRRORED: &str = "/medium/0";
 const POLL: Duration = Duration::from_millis(20);
 const WRITE_EVERY: Duration = Duration::from_millis(200);
-const PATIENCE: Duration = Duration::from_secs(600);
+const WAIT_MAX: Duration = Duration::from_secs(600);
 
 impl Run<'_> {
     /// A learner gets all data. It is removed again.
@@ -118,7 +118,7 @@ impl Run<'_> {
     /// A member of its own, which does not run yet.
     pub(super) fn member(&self) -> Member {
         let mut member = Member::new(&self.peer.binary, &servers::FLAGS.map(str::to_owned));
-        member.patience = PATIENCE;
+        member.patience = WAIT_MAX;
         member
     }
 
@@ -172,7 +172,7 @@ fn beside(mut write: Command, work: impl FnOnce() -> Result<(), String>) -> Resu
 fn until(what: &str, mut has_caught_up: impl FnMut() -> bool) -> Result<(), String> {
     let begin = Instant::now();
     while !has_caught_up() {
-        if begin.elapsed() > PATIENCE {
+        if begin.elapsed() > WAIT_MAX {
             return Err(format!("{what} has not caught up"));
         }
         std::thread::sleep(POLL);
