@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use kelson_storage::Position;
 
@@ -186,6 +187,13 @@ impl BackupCycle<'_> {
             }
         }
         let number = last.map_or(0, |(.., notes)| notes.number + 1);
+        // A backup's name is its second and its revision, so the next of an unchanged store needs a later second.
+        if let Some((_, record, _)) = last
+            && record.revision == reader.revision()
+            && record.time == now().map_err(BackupError::State)?
+        {
+            std::thread::sleep(Duration::from_secs(1));
+        }
         let now = now().map_err(BackupError::State)?;
         let (record, notes) = save(
             self.folder,

@@ -242,17 +242,12 @@ impl Maker {
         let check = self.schedule.check();
         let mut order = None::<Order>;
         let mut told = BTreeSet::new();
-        let mut last = None;
         while until_on_duty(&self.app).await {
             // A backup before the first saved change would not lead to it.
             let until = match saved.wait_for(|saved| *saved != Saved::Unknown).await.as_deref() {
                 Ok(Saved::Until(position)) => Some(*position),
                 _ => None,
             };
-            // The name of a backup has only its second and its revision.
-            if last == Some(UtcTime::now()) {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
             if must_end(&self.app) {
                 continue;
             }
@@ -275,7 +270,6 @@ impl Maker {
                 let _nobody_waits = order.answer.send(made.map_err(String::clone));
             }
             let rest = seen.and_then(|seen| {
-                last = Some(seen.newest.time);
                 self.report(&seen, &mut told);
                 seen.removal
                     .map(|()| self.rest(seen.newest.time))

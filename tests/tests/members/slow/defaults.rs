@@ -1,6 +1,7 @@
 //! Without further flags, no member weakens the backups of its cluster, no restore repeats revisions or takes a
 //! rehearsal for the cluster, and no command leaves data behind.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -92,6 +93,24 @@ fn protection_holds_until_it_is_lowered() {
     ["backup now --lower-protection", "backup now"]
         .iter()
         .for_each(|line| drop(ctl(&server, line)));
+}
+
+#[test]
+fn backups_that_are_ordered_one_after_the_other_are_all_made() {
+    let repo = temp_dir();
+    let strong = hourly(repo.path());
+    let weak = [strong.clone(), vec!["--backup-lag=0s".to_owned()]].concat();
+    let mut server = Member::start(&kelson_binary(), &strong);
+    has_backup(&server, 1);
+    let mut made = BTreeSet::new();
+    // With the weaker flags, the first cycle after the restart fails before it has seen a backup.
+    for flags in [&weak, &strong, &weak, &strong, &weak] {
+        made.insert(ctl(&server, "backup now"));
+        server.flags.clone_from(flags);
+        server.restart();
+        made.insert(ctl(&server, "backup now --lower-protection"));
+    }
+    assert_eq!(made.len(), 10, "{made:?}");
 }
 
 #[tokio::test]
