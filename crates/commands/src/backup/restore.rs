@@ -68,8 +68,9 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
     let mut former_members = Vec::new();
     let mut is_successor = matches.get_flag("successor");
     let mut raised = None;
-    let raise = |dir: &Path, database: &Database| {
-        former_members = database.metadata()?.members;
+    let survey = |database: &Database| Ok(database.metadata()?.members);
+    let raise = |dir: &Path, members: Vec<Member>| {
+        former_members = members;
         is_successor |= takes_place(&request, &catalog, &origin.id, &former_members);
         let noted = chosen
             .map(|(raise, _)| bump.note(repository, &catalog, raise, !is_successor))
@@ -80,7 +81,7 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
         own.write(dir).map_err(|error| RestoreError::Unpack(error.to_string()))?;
         Ok(raised)
     };
-    carry_out(&request, decompress, raise).map_err(|error| error.text)?;
+    carry_out(&request, decompress, survey, raise).map_err(|error| error.text)?;
     request.bump_revision = raised;
     let mut text = String::new();
     let others = request.initial_cluster.iter().filter(|(name, _)| *name != request.name);

@@ -12,7 +12,8 @@ use kelson_api::etcdserverpb::Member;
 use kelson_backup::REVISION_BUMP;
 use kelson_config::{Config, FlagValue as _, Url, parse_members};
 use kelson_etcd_files::{
-    Database, DigestCheck, EXPORT_PART_DIR, EtcdVersion, OutsideLog, QuotaRule, check_digest,
+    Database, DigestCheck, EXPORT_PART_DIR, EtcdFileError, EtcdVersion, OutsideLog, QuotaRule,
+    check_digest,
 };
 use kelson_member::{Restore, RestoreError};
 use kelson_migration::{Export, HandBack};
@@ -83,8 +84,9 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
     };
     let is_chosen = flag("keep-revisions")
         || matches.value_source("bump-revision") == Some(ValueSource::CommandLine);
-    let raise = |_: &Path, database: &Database| {
-        if is_chosen || !database.has_row(is_of_apiserver)? {
+    let survey = |database: &Database| Ok(!is_chosen && database.has_row(is_of_apiserver)?);
+    let raise = |_: &Path, needs_bump: bool| {
+        if !needs_bump {
             return Ok(bump);
         }
         say(&format!(
@@ -93,7 +95,7 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
         ));
         Ok(Some(REVISION_BUMP))
     };
-    carry_out(&request, |_| Ok(snapshot), raise)
+    carry_out(&request, |_| Ok(snapshot), survey, raise)
 }
 
 /// Whether only kube-apiserver writes such a row. Other programs also have keys below `/registry/`.
@@ -130,10 +132,11 @@ fn refuse_backup(path: &Path) -> Result<(), ToolError> {
 
 /// Restores a member from the snapshot that `decompress` makes in the directory that it gets.
 /// `request.snapshot` is only a name for the output.
-pub(crate) fn carry_out(
+pub(crate) fn carry_out<Findings>(
     request: &Restore,
     decompress: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
-    raise: impl FnOnce(&Path, &Database) -> Result<Option<u64>, RestoreError>,
+    survey: impl FnOnce(&Database) -> Result<Findings, EtcdFileError>,
+    raise: impl FnOnce(&Path, Findings) -> Result<Option<u64>, RestoreError>,
 ) -> Result<(), ToolError> {
     // Scripts wait for `added member` and `restored snapshot`, the words of etcdutl.
     let snapshot = request.snapshot.display();
@@ -146,8 +149,9 @@ pub(crate) fn carry_out(
             Some(Unfinished::new(part).map_err(|error| RestoreError::Unpack(error.to_string()))?);
         decompress(part)
     };
-    let done =
-        kelson_member::restore(request, decompress, raise, &mut |done| progress.report(done));
+    let done = kelson_member::restore(request, decompress, survey, raise, &mut |done| {
+        progress.report(done)
+    });
     drop((progress, unfinished));
     let (identity, imported) = done.map_err(ToolError::new)?;
     let Imported { rows, revision, compacted, leases, users, .. } = imported;

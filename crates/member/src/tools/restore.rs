@@ -79,15 +79,17 @@ pub enum RestoreError {
 }
 
 /// Restores one member. `decompress` gets a directory for its file, which is removed in the end, and returns the
-/// path of the snapshot. `raise` gets that directory and the snapshot, beside the check of its digest, and returns by
-/// how much the revision rises. `progress` is called at intervals with what is done so far. Blocks.
+/// path of the snapshot. `survey` reads the snapshot beside the check of its digest. If that fits, `raise` gets the
+/// directory and the findings, and returns by how much the revision rises. `progress` is called at intervals with what
+/// is done so far. Blocks.
 ///
 /// # Errors
 /// See [`RestoreError`].
-pub fn restore(
+pub fn restore<Findings>(
     request: &Restore,
     decompress: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
-    raise: impl FnOnce(&Path, &Database) -> Result<Option<u64>, RestoreError>,
+    survey: impl FnOnce(&Database) -> Result<Findings, EtcdFileError>,
+    raise: impl FnOnce(&Path, Findings) -> Result<Option<u64>, RestoreError>,
     progress: &mut dyn FnMut(Imported),
 ) -> Result<(Identity, Imported), RestoreError> {
     let config = NodeConfig {
@@ -112,8 +114,8 @@ pub fn restore(
         if database.release()? > Some(Release::NEWEST) {
             database.check_release()?;
         }
-        let raise = raise(target.part_dir(), &database)?;
-        Ok((database, raise))
+        let findings = survey(&database)?;
+        Ok((database, findings))
     };
     let (checked, opened) = std::thread::scope(|threads| {
         let hashing = (!request.skip_hash_check).then(|| threads.spawn(|| check(&snapshot)));
@@ -122,7 +124,8 @@ pub fn restore(
     });
     // A wrong digest explains any other error.
     checked.transpose()?;
-    let (database, raise) = opened?;
+    let (database, findings) = opened?;
+    let raise = raise(target.part_dir(), findings)?;
     let membership = seed::membership(&members)?;
     // One entry per member, as if each had been added by a log entry.
     let applied = LogId { term: FIRST_TERM, index: members.len() as u64 };

@@ -399,7 +399,7 @@ fn restore_once(home: &Home<'_>) -> Result<(), String> {
         data_dir: home.data(),
         ..Restore::default()
     };
-    restore(&asked, |_| Ok(home.snapshot()), |_, _| Ok(None), &mut |_| ())
+    restore(&asked, |_| Ok(home.snapshot()), |_| Ok(()), |_, ()| Ok(None), &mut |_| ())
         .map(drop)
         .map_err(|error| error.to_string())
 }

@@ -217,6 +217,13 @@ fn a_snapshot_of_kubernetes_is_restored_above_its_revisions_under_each_name() {
             assert!(said.code == Some(0) && said.err.contains(result), "{binary:?}: {said:?}");
         }
     }
+
+    let mut changed = fs::read(path("kubernetes")).expect("reads");
+    *changed.last_mut().expect("a digest") ^= 1;
+    fs::write(path("changed"), changed).expect("writes");
+    let to = format!("--data-dir={}", path("target"));
+    let refused = run(&kelson_binary(), ["snapshot", "restore", &path("changed"), &to]).failure(1);
+    assert!(refused.contains("expected sha256") && !refused.contains("raising"), "{refused}");
 }
 
 #[tokio::test]
