@@ -45,6 +45,15 @@ pub fn highest_memory(server: &Member) -> u64 {
     bytes_in_status(server, "VmHWM:")
 }
 
+/// The memory of a member's process that the kernel cannot take back, in bytes.
+///
+/// # Panics
+///
+/// If it does not run.
+pub fn anonymous_memory(server: &Member) -> u64 {
+    bytes_in_status(server, "RssAnon:")
+}
+
 fn bytes_in_status(server: &Member, field: &str) -> u64 {
     let pid = server.pid().expect("it runs");
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");

@@ -13,7 +13,7 @@ use kelson_testkit::member::Member;
 use kelson_testkit::tree::files_below;
 use kelson_testkit::{TIMEOUT, eventually};
 use kelson_tests::binaries::kelson_binary;
-use kelson_tests::metrics::{highest_memory, memory, metrics};
+use kelson_tests::metrics::{anonymous_memory, highest_memory, memory, metrics};
 use kelson_tests::watch::{Watcher, all_from};
 use kelson_tests::{calls, request, runtime, start};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -325,5 +325,32 @@ fn a_read_of_an_old_revision_keeps_only_the_values_that_it_returns() {
         assert_eq!(kvs[0].key, key(0, COUNT as u32 - 1));
         let grown = highest_memory(&server).saturating_sub(before) as usize;
         assert!(grown < COUNT * BYTES / 4, "{} MiB", grown >> 20);
+    }
+}
+
+#[tokio::test]
+async fn repeated_reads_keep_few_values_and_never_an_old_one() {
+    const LIMIT_BYTES: u64 = 192 << 20;
+    const VALUES: u32 = 4000;
+    // Half of such a value compresses away, so that a read has to make a copy.
+    let text = |seed: u32| request::random_value(seed.into(), 50_000).repeat(2);
+    let mut server = start::member(&["--memory-limit=192MiB"]);
+    let mut client = kv(&server);
+    for number in 0..VALUES {
+        client.put(request::put(key(0, number), text(number))).await.expect("a put");
+    }
+    server.restart();
+    let mut client = kv(&server);
+    for number in 0..VALUES {
+        let is_changed = number.is_multiple_of(10);
+        for seed in [number, number, number, if is_changed { VALUES + number } else { number }] {
+            if seed != number {
+                client.put(request::put(key(0, number), text(seed))).await.expect("a put");
+            }
+            let found = client.range(request::get(key(0, number))).await.expect("an answer");
+            assert!(found.into_inner().kvs[0].value == text(seed), "value {number} differs");
+        }
+        let taken = anonymous_memory(&server);
+        assert!(taken < LIMIT_BYTES, "{} MiB after {number} values", taken >> 20);
     }
 }
