@@ -3,9 +3,12 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use chrono::{DateTime, NaiveDate, NaiveDateTime};
+use jiff::civil::{DateTime, datetime};
+use jiff::fmt::strtime;
 use serde::{Deserialize, Serialize};
 
+/// Times count from here. A `Timestamp` would end a day before the year 10000.
+const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 /// The beginning of the year 10000. Unit: seconds since 1970.
 const SECONDS_MAX: u64 = 253_402_300_800;
 
@@ -29,15 +32,16 @@ impl UtcTime {
         let in_utc = text.strip_suffix('Z').or_else(|| text.strip_suffix(" UTC"));
         let text = &in_utc.unwrap_or(text).replace('T', " ").replace(',', ".");
         // `18:30-05` could also mean five seconds, so an offset after the minutes needs all its digits.
-        let with_offset = ["%F %T%.f%#z", "%F %R%z"].into_iter().filter_map(|format| {
-            let time = DateTime::parse_from_str(text, format).ok()?;
-            (in_utc.is_none() || time.offset().local_minus_utc() == 0).then(|| time.naive_utc())
-        });
-        let plain = ["%F %T%.f", "%F %R", "%F %H-%M-%S", "%F %H-%M"].into_iter();
-        let plain = plain.filter_map(|format| NaiveDateTime::parse_from_str(text, format).ok());
-        let day = NaiveDate::parse_from_str(text, "%F").ok().map(NaiveDateTime::from);
-        let time = with_offset.chain(plain).chain(day).next()?;
-        Self::from_seconds(time.and_utc().timestamp().try_into().ok()?)
+        let with_offset = ["%F %T%.f %z", "%F %T%.f %:::z", "%F %R %z", "%F %R %:z"];
+        let plain = ["%F %T%.f", "%F %R", "%F %H-%M-%S", "%F %H-%M", "%F"];
+        let mut formats = with_offset.into_iter().chain(plain);
+        let time = formats.find_map(|format| strtime::parse(format, text).ok())?;
+        let offset = time.offset().map_or(0, |offset| i64::from(offset.seconds()));
+        if in_utc.is_some() && offset != 0 {
+            return None;
+        }
+        let local = time.to_datetime().ok()?.duration_since(EPOCH).as_secs();
+        Self::from_seconds((local - offset).try_into().ok()?)
     }
 
     /// `None`: the year has more than four digits.
@@ -68,8 +72,8 @@ impl UtcTime {
 
 impl fmt::Display for UtcTime {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let time = DateTime::from_timestamp(self.0.cast_signed(), 0).ok_or(fmt::Error)?;
-        write!(out, "{}", time.format("%FT%TZ"))
+        let time = EPOCH.saturating_add(Duration::from_secs(self.0));
+        write!(out, "{}", time.strftime("%FT%TZ"))
     }
 }
 
@@ -110,6 +114,11 @@ mod tests {
         }
         assert_eq!(UtcTime::parse("2026-12-24 18:30"), Some(UtcTime(1_798_137_000)));
         assert_eq!(UtcTime::parse("2026-12-24"), Some(UtcTime(1_798_070_400)));
+        assert_eq!(UtcTime::parse("2026-12-24 19:30+01:00"), Some(UtcTime(1_798_137_000)));
+        assert_eq!(UtcTime::parse("2026-12-24 18-30"), Some(UtcTime(1_798_137_000)));
+        let last = UtcTime(SECONDS_MAX - 1);
+        assert_eq!(last.to_string(), "9999-12-31T23:59:59Z");
+        assert_eq!(UtcTime::parse(&last.to_string()), Some(last));
         for text in ["", "yesterday", "2026-12", "2026-13-01", "2026-12-24T25:00", "1969-01-01"] {
             assert_eq!(UtcTime::parse(text), None, "{text}");
         }

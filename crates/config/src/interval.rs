@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use chrono::DateTime;
 use croner::parser::{CronParser, Seconds, Year};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 
 use super::invalid::InvalidValue;
 use super::value::{FlagValue, ValueKind, parse_long_duration, show_duration};
@@ -84,8 +85,9 @@ impl Cron {
 
     /// The first time after another one. Both are in seconds since 1970.
     fn next(&self, after: u64) -> Option<u64> {
-        let after = DateTime::from_timestamp(after.try_into().ok()?, 0)?;
-        self.times.find_next_occurrence(&after, false).ok()?.timestamp().try_into().ok()
+        let after = Timestamp::from_second(after.try_into().ok()?).ok()?;
+        let next = self.times.find_next_occurrence(&after.to_zoned_datetime(TimeZone::UTC), false);
+        next.ok()?.timestamp().as_second().try_into().ok()
     }
 }
 
@@ -113,8 +115,8 @@ mod tests {
     use super::*;
 
     fn seconds(text: &str) -> u64 {
-        let time = chrono::NaiveDateTime::parse_from_str(text, "%y-%m-%d %R").expect("a time");
-        time.and_utc().timestamp().cast_unsigned()
+        let time = format!("20{text}Z").parse::<Timestamp>().expect("a time");
+        time.as_second().cast_unsigned()
     }
 
     #[test]

@@ -2,11 +2,12 @@
 //! long numbers survive a change.
 
 use std::ops::Range;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use jiff::Timestamp;
 use prost::Message;
 use prost::encoding::{self, WireType, decode_key, decode_varint};
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -203,7 +204,8 @@ impl Content<'_> {
             Self::Text(text) => (*text).into(),
             Self::Bytes(bytes) => BASE64_STANDARD.encode(bytes).into(),
             Self::Time(time) => {
-                humantime::format_rfc3339_micros(UNIX_EPOCH + *time).to_string().into()
+                let time = Timestamp::UNIX_EPOCH.checked_add(*time).unwrap_or(Timestamp::MAX);
+                format!("{time:.6}").into()
             }
             Self::Document(document) => return document.bytes().clone(),
         };

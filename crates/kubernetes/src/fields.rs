@@ -1,8 +1,6 @@
 //! An object as lines of the form `path: value`, without `managedFields`. In protobuf, only the metadata and a few
 //! fields at the top have names; the others have their numbers.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use bytes::Bytes;
 
 use crate::document::{Document, Wire, json_members, wire_fields};
@@ -115,8 +113,8 @@ impl Lines {
         if matches!(path, "metadata.creationTimestamp" | "metadata.deletionTimestamp")
             && let Wire::Number(seconds) = fields.first()?.value
             && let Ok(seconds) = u32::try_from(seconds)
+            && let Ok(time) = jiff::Timestamp::from_second(seconds.into())
         {
-            let time = humantime::format_rfc3339(UNIX_EPOCH + Duration::from_secs(seconds.into()));
             self.text(path, &time.to_string().into());
             return Some(());
         }

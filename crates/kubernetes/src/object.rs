@@ -1,7 +1,6 @@
 //! The fields of an object that tell what it is, whose it is, and when it was written.
 
 use std::fmt;
-use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use prost::Message;
@@ -320,11 +319,10 @@ impl Time {
 }
 
 impl TryFrom<String> for Time {
-    type Error = humantime::TimestampError;
+    type Error = jiff::Error;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        let since = humantime::parse_rfc3339(&text)?.duration_since(UNIX_EPOCH);
-        Ok(Self { seconds: since.unwrap_or_default().as_secs().cast_signed() })
+        Ok(Self { seconds: text.parse::<jiff::Timestamp>()?.as_second() })
     }
 }
 

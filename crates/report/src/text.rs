@@ -4,8 +4,8 @@
 use std::borrow::Cow;
 use std::time::SystemTime;
 
-use chrono::{DateTime, SecondsFormat, Utc};
 use comfy_table::{CellAlignment, Table, presets};
+use jiff::Timestamp;
 
 /// Printable UTF-8 stays as it is. A backslash is doubled, and other bytes are written as a shell's
 /// `$'...'` reads them: `\n`, `\x1b`.
@@ -83,7 +83,7 @@ pub fn human(bytes: u64) -> String {
 /// Formats a time as `2006-01-02T15:04:05.000000Z`.
 #[must_use]
 pub fn timestamp(time: SystemTime) -> String {
-    DateTime::<Utc>::from(time).to_rfc3339_opts(SecondsFormat::Micros, true)
+    format!("{:.6}", Timestamp::try_from(time).unwrap_or(Timestamp::MAX))
 }
 
 /// Quotes a word for a shell, if it needs quotes.

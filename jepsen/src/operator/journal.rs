@@ -1,7 +1,6 @@
 //! Prints the steps of a run, and counts what has taken effect.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
 
 use parking_lot::Mutex;
 
@@ -14,8 +13,8 @@ static STEPS: Mutex<String> = Mutex::new(String::new());
 
 /// Prints a step with the time of day in UTC, as the logs of the members have it.
 pub(super) fn say(text: impl AsRef<str>) {
-    let now = chrono::DateTime::<chrono::Utc>::from(SystemTime::now());
-    let line = format!("{} {}\n", now.format("%T%.3f"), text.as_ref());
+    let now = jiff::Timestamp::now();
+    let line = format!("{} {}\n", now.strftime("%T%.3f"), text.as_ref());
     print!("{line}");
     STEPS.lock().push_str(&line);
 }

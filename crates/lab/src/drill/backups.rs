@@ -1,7 +1,7 @@
 //! Drills in which data come back from a scheduled backup.
 
 use std::fs;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
@@ -109,7 +109,7 @@ pub(super) async fn deleted_namespace(stage: &mut Stage) -> Result<(), String> {
 }
 
 fn now() -> String {
-    humantime::format_rfc3339_seconds(SystemTime::now()).to_string()
+    format!("{:.0}", jiff::Timestamp::now())
 }
 
 /// Its key stands for its UID.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
@@ -303,7 +303,7 @@ impl EtcdPeers {
         let path = head.uri.path();
         if path == "/raft/probing" {
             // etcd warns if the clocks differ.
-            let now = humantime::format_rfc3339_nanos(SystemTime::now());
+            let now = jiff::Timestamp::now();
             return Ok(respond(
                 StatusCode::OK,
                 whole(format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n")),

@@ -129,7 +129,7 @@ fn around_stamp(path: &Path) -> (String, String) {
 /// Other files are not the log's, and must not be deleted.
 fn is_stamp(text: &str) -> bool {
     text.replace(|letter: char| letter.is_ascii_digit(), "0") == STAMP
-        && chrono::NaiveDateTime::parse_from_str(text, "%FT%H-%M-%S%.3f").is_ok()
+        && jiff::civil::DateTime::strptime("%FT%H-%M-%S%.f", text).is_ok()
 }
 
 /// The full files, each with the time of its last change and the time in its name; the newest first. The

@@ -133,13 +133,13 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
     let binary = binary::read(target, &path)?;
     let time = git(&["log", "-1", "--format=%ct"])?;
     let time: u64 = time.parse().map_err(|e| format!("time of the commit {time:?}: {e}"))?;
-    let date = chrono::DateTime::from_timestamp(time.cast_signed(), 0).unwrap_or_default();
+    let date = jiff::Timestamp::from_second(time.cast_signed()).unwrap_or_default();
     let release = Release {
         path,
         revision,
         time,
-        date: date.format("%FT%TZ").to_string(),
-        long_date: date.format("%a, %d %b %Y %T +0000").to_string(),
+        date: date.strftime("%FT%TZ").to_string(),
+        long_date: date.strftime("%a, %d %b %Y %T +0000").to_string(),
         license: read(&root().join("LICENSE"))?,
         libraries: crates::licenses(&crates, &binary.toolchain)?,
         authorities: Authorities::read(),

@@ -3,7 +3,7 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use kelson_testkit::member::Member;
 use kelson_tests::binaries::kelson_binary;
@@ -43,7 +43,7 @@ fn with(mut object: Value, path: &str, value: impl Into<Value>) -> Value {
 }
 
 fn ago(seconds: u64) -> String {
-    humantime::format_rfc3339_seconds(SystemTime::now() - Duration::from_secs(seconds)).to_string()
+    format!("{:.0}", jiff::Timestamp::now() - Duration::from_secs(seconds))
 }
 
 /// As a manager has written it so many seconds ago.
