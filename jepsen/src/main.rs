@@ -73,6 +73,9 @@ mod workload;
 use std::process::ExitCode;
 
 use clap::Parser;
+// It gives the tests of this crate the features of the others, so that they share one build.
+#[cfg(test)]
+use workspace_hack as _;
 
 /// Runs a cluster of real processes, injects faults and checks what the clients saw.
 #[derive(Parser)]

@@ -38,7 +38,7 @@ pub struct Binding {
     pub is_repeat: bool,
 }
 
-/// Puts the condition before a batch. No protobuf message begins with 0 or 1, so [`unbind`] can tell.
+/// Puts the condition before a batch. No protobuf message begins with 0 or 1, so `unbind` can tell.
 pub fn bind(Binding { term, is_repeat }: Binding, batch: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(9 + batch.len());
     bytes.extend([u8::from(is_repeat)].into_iter().chain(term.0.to_be_bytes()));
