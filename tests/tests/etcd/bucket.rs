@@ -222,7 +222,7 @@ async fn backups_in_a_bucket_survive_the_leader_and_the_gateway() {
     gateway.kelson(SECRET, &["verify", from, &wanted]).ok();
     let target = temp_dir();
     let data_dir = format!("--data-dir={}", target.path().join("data").display());
-    let restore = ["restore", from, &wanted, &data_dir, "--keep-revisions"];
+    let restore = ["restore", from, &wanted, &data_dir, "--keep-revisions", "--successor"];
     let restored = gateway.kelson(SECRET, &restore).ok();
     assert!(restored.contains("--backup-to=s3://backups/etcd --backup-s3-endpoint="), "{restored}");
     let found = kelson(["hashkv", &data_dir]).ok();

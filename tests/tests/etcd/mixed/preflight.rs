@@ -226,8 +226,8 @@ fn preflight_knows_the_memory_of_the_keys_and_doctor_names_it() {
     run(async {
         let channel = cluster.channel(0);
         let lease = calls::grant(&channel, 3600).await;
-        for batch in 0..200 {
-            let key = |number| format!("{:0300}", (batch * 100 + number) % 15_000);
+        for batch in 0..400 {
+            let key = |number| format!("{:0300}", (batch * 100 + number) % 30_000);
             let puts =
                 (0..100).map(|number| Op::RequestPut(request::leased(key(number), "", lease)));
             KvClient::new(channel.clone()).txn(request::txn(puts)).await.expect("it is stored");
