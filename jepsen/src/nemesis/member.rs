@@ -113,6 +113,10 @@ pub(crate) async fn add_and_start(
     };
     if joins_as_etcd(run, &members, new) {
         run.cluster.lock().etcds.insert(new);
+        // A new etcd exits if the member that it asks has not applied the addition. A linearizable list waits for that.
+        for &member in &members {
+            drop(Client::new(member, Duration::from_secs(3)).member_at(&peer_url(new)).await);
+        }
     }
     members.push(new);
     run.cluster.lock().start(new, &members, true)?;

@@ -301,6 +301,10 @@ impl Scene {
         let put_back = |is_chosen: fn(Harm) -> bool| {
             for (path, _) in harmed.iter().filter(|(_, harm)| is_chosen(*harm)) {
                 let name = path.strip_prefix(self.cluster.data_dir(0)).expect("it is below");
+                // A takeover that is complete removes the folders of an earlier Kelson, whatever fails after it.
+                if self.history == History::RolledBack && !path.with_file_name("").exists() {
+                    continue;
+                }
                 drop(fs::remove_file(path));
                 fs::copy(self.copy(0).join(name), path).expect("copies");
             }
