@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use futures::{FutureExt, StreamExt};
 use kelson_api::etcdserverpb::watch_request::RequestUnion;
-use kelson_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest};
+use kelson_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use kelson_api::mvccpb::{KeyValue, event::EventType};
 use kelson_api::{Error, Message};
 use kelson_server::watch::{
@@ -89,6 +89,15 @@ fn create(key: &str) -> WatchRequest {
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) }
 }
 
+/// A watcher that joins late gets several events in one item. Only those items are decoded, because that costs more than
+/// what is measured.
+fn events_in(item: &Bytes) -> usize {
+    if item.len() < 2 * VALUE_BYTES {
+        return 1;
+    }
+    WatchResponse::decode(item.clone()).expect("our own bytes").events.len()
+}
+
 /// Starts a client that encodes its responses and reports the number of events to `told`. It
 /// reports 0 once all its watchers are created.
 fn start_client(source: &Burst, hub: &HubHandle, watchers: usize, told: mpsc::Sender<usize>) {
@@ -109,7 +118,7 @@ fn start_client(source: &Burst, hub: &HubHandle, watchers: usize, told: mpsc::Se
                 // The streams end with the runtime, after the measurement.
                 let Ok(response) = response else { return };
                 created += usize::from(response.head.created);
-                events += response.events.len();
+                events += response.events.iter().map(events_in).sum::<usize>();
                 response.encode(&mut buffer);
             }
             black_box(&buffer);
@@ -154,7 +163,9 @@ async fn bursts(streams: usize, watchers: usize, rounds: u64) -> Duration {
         }
         let mut missing = BURST as usize * streams * watchers;
         while missing > 0 {
-            missing -= counts.recv().await.expect("clients go on");
+            let told = tokio::time::timeout(Duration::from_secs(60), counts.recv()).await;
+            let told = told.expect("each event comes").expect("clients go on");
+            missing = missing.checked_sub(told).expect("no event comes twice");
         }
     }
     started.elapsed()
@@ -196,7 +207,7 @@ fn encode(criterion: &mut Criterion) {
     let response = WatchReply::events(source.header(1000), 7, vec![shared.frame(0, true)]);
     let mut bytes = BytesMut::new();
     response.encode(&mut bytes);
-    let message = kelson_api::etcdserverpb::WatchResponse::decode(bytes).expect("our own bytes");
+    let message = WatchResponse::decode(bytes).expect("our own bytes");
     criterion.bench_function("encode/whole", |bencher| {
         bencher.iter(|| {
             buffer.clear();
