@@ -144,7 +144,9 @@ fn build(dir: &Path, version: &str) -> Result<PathBuf, String> {
         let own = siblings.chain([MODULE]).map(|module| format!("require {module} {version}\n"));
         fs::write(dir.join("go.mod"), format!("{needs}\n{}", String::from_iter(own)))
             .map_err(|e| format!("write in {}: {e}", dir.display()))?;
-        let flags = ["-mod=mod", "-buildvcs=false", "-trimpath", "-ldflags=-s -w", "-o=etcd"];
+        // Under Go 1.27, some versions of x/net lack parts of HTTP/2 that gRPC needs, unless they have this tag.
+        let tags = "-tags=http2legacy";
+        let flags = ["-mod=mod", "-buildvcs=false", "-trimpath", "-ldflags=-s -w", tags, "-o=etcd"];
         // Few packages are the same in two releases. They compile faster without inlining.
         go(dir, &[&["build", "-gcflags=all=-l -dwarf=false"], &flags[..], &[MODULE]].concat())?;
         if !is_built() {
