@@ -221,7 +221,7 @@ fn mutants_are_found() {
         ("lease-ttl-forgotten", "turmoil --seeds 1..3", "members hold different leases"),
         ("applied-read", "walk --seeds 1..2 --path add-voter", "a read may be stale"),
         ("leads-unasked", "walk --seeds 1..2 --path copy-of-one", "has two leaders"),
-        ("lost-log-votes", "walk --seeds 1..2 --path last-with-no-log", "members differ"),
+        ("lost-log-votes", "walk --seeds 1..2 --path last-with-no-log", "revision 4 was "),
         ("older-copy-accepted", "walk --seeds 1..13 --path older-copy", "log reversion"),
         ("half-change-refused", "walk --seeds 1..301 --path remove-leader", "told as refused"),
         ("lease-by-name", "walk --seeds 1..2", "taken for the former"),
