@@ -9,11 +9,11 @@ render() {
 
 # Prints the spec of a pod. As at the start of a container, its variables get the present values of their sources.
 pod_spec() {
-  jq --arg kind "$1" --arg name "$2" --rawfile password secrets/root/password '
+  jq --arg kind "$1" --arg name "$2" --rawfile password secrets/root-password/password '
     (map(select(.kind == "ConfigMap")) | INDEX(.metadata.name)) as $maps
     | .[] | select(.kind == $kind and .metadata.name == $name) | .spec.template.spec
     | .containers[0] |= (.env = [.envFrom[]? | $maps[.configMapRef.name].data | to_entries[] | {name: .key, value}]
-      + [.env[]? | if .valueFrom.secretKeyRef == {name: "root", key: "password"} then .value = $password end])' objects.json
+      + [.env[]? | if .valueFrom.secretKeyRef == {name: "root-password", key: "password"} then .value = $password end])' objects.json
 }
 
 # Makes the root file system of a pod from its spec in POD.json.
@@ -121,5 +121,5 @@ ln -s etcd bin/kelson
 ip link add lan up type bridge
 ip address add 10.0.0.254/24 dev lan
 (make_secrets) 2>openssl.log
-mkdir secrets/root
-printf "open sesame" >secrets/root/password
+mkdir secrets/root-password
+printf "open sesame" >secrets/root-password/password

@@ -2,7 +2,7 @@
 source "$(dirname "$0")/kubelet.sh"
 
 # At the usual cost, a login to a debug build on a busy machine outlasts the time limit of a command.
-upgrade() { render --set 'rootPasswordSecret=root,extraArgs={--bcrypt-cost=4}' "$@"; }
+upgrade() { render --set 'rootPasswordSecret=root-password,extraArgs={--bcrypt-cost=4}' "$@"; }
 template() { jq '.[] | select(.kind == "StatefulSet") | .spec.template' objects.json; }
 run_job() {
   pod_spec Job "$1" >"$1.json"
