@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -25,16 +25,27 @@ static DOOMED: Mutex<Option<Vec<PathBuf>>> = Mutex::new(None);
 /// # Errors
 /// The system refuses a thread or the signals.
 pub(crate) fn end_on_signals() -> io::Result<()> {
-    if std::process::id() == 1 { take_signals(None) } else { Ok(()) }
+    if std::process::id() == 1 { Postponed::new().map(drop) } else { Ok(()) }
 }
 
-fn take_signals(path: Option<PathBuf>) -> io::Result<()> {
-    let mut doomed = DOOMED.lock();
-    if doomed.is_none() {
-        spawn_handler()?;
+/// A signal waits as long as this lives, so that none comes between the making of a path and its doom.
+#[derive(Debug)]
+pub(crate) struct Postponed(MutexGuard<'static, Option<Vec<PathBuf>>>);
+
+impl Postponed {
+    pub(crate) fn new() -> io::Result<Self> {
+        let mut doomed = DOOMED.lock();
+        if doomed.is_none() {
+            spawn_handler()?;
+            *doomed = Some(Vec::new());
+        }
+        Ok(Self(doomed))
     }
-    doomed.get_or_insert_default().extend(path);
-    Ok(())
+
+    pub(crate) fn doom(mut self, path: &Path) -> Unfinished {
+        self.0.get_or_insert_default().push(path.to_owned());
+        Unfinished(path.to_owned())
+    }
 }
 
 fn spawn_handler() -> io::Result<()> {
@@ -86,7 +97,7 @@ pub(crate) struct Unfinished(PathBuf);
 
 impl Unfinished {
     pub(crate) fn new(path: &Path) -> io::Result<Self> {
-        take_signals(Some(path.to_owned())).map(|()| Self(path.to_owned()))
+        Ok(Postponed::new()?.doom(path))
     }
 }
 
@@ -106,9 +117,10 @@ pub(crate) struct Scratch {
 impl Scratch {
     pub(crate) fn within(parent: &Path) -> io::Result<Self> {
         let private = Permissions::from_mode(0o700);
+        let signals = Postponed::new()?;
         let dir =
             tempfile::Builder::new().prefix(".kelson-").permissions(private).tempdir_in(parent)?;
-        Ok(Self { _unfinished: Unfinished::new(dir.path())?, dir })
+        Ok(Self { _unfinished: signals.doom(dir.path()), dir })
     }
 
     pub(crate) fn path(&self) -> &Path {

@@ -25,7 +25,7 @@ use serde_json::Value;
 use super::args::quota_rule;
 use super::print::{self, ResultColumn};
 use super::{ToolError, offline};
-use crate::interrupt::Unfinished;
+use crate::interrupt::{Postponed, Unfinished};
 
 /// Name of a member if no flag sets it.
 const DEFAULT_NAME: &str = "default";
@@ -144,9 +144,10 @@ pub(crate) fn carry_out<Findings>(
     say(&format!("restoring snapshot {snapshot} into {data_dir}"));
     let mut progress = offline::ImportProgress::default();
     let mut unfinished = None;
+    // The directory is doomed only once it is ours: another restore may be using it.
+    let signals = Postponed::new().map_err(ToolError::new)?;
     let decompress = |part: &Path| {
-        unfinished =
-            Some(Unfinished::new(part).map_err(|error| RestoreError::Unpack(error.to_string()))?);
+        unfinished = Some(signals.doom(part));
         decompress(part)
     };
     let done = kelson_member::restore(request, decompress, survey, raise, &mut |done| {

@@ -270,7 +270,7 @@ async fn temporary_copies_are_private_and_gone_after_a_signal() {
             let is_interrupted = child.wait().expect("ends").code() == Some(130);
             let is_complete = work.path().join("new/member").exists();
             let left = files_below(work.path());
-            assert!(!is_interrupted || is_complete || left.is_empty(), "{words:?}: {left:?}");
+            assert!(is_complete || left.is_empty(), "{words:?}: {left:?}");
             is_interrupted && !is_complete
         });
     }
