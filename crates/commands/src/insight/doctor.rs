@@ -39,11 +39,12 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
                 let fix = "Check --endpoints, --cacert, --cert, --key and --user. For a stopped member, \
                            run `kelson doctor --data-dir DIR` without --endpoints and ETCDCTL_ENDPOINTS.";
                 let for_etcd = "`kelson doctor` needs a member that runs Kelson. `kelson preflight` checks an etcd for a migration.";
-                let (title, fix) = match failure.kind == FailureKind::NotKelson {
-                    true => ("No endpoint runs this version of Kelson", for_etcd),
-                    false => ("The cluster gives no report", fix),
+                let (is_urgent, title, fix) = match failure.kind == FailureKind::NotKelson {
+                    true => (false, "No endpoint runs this version of Kelson", for_etcd),
+                    false => (true, "The cluster gives no report", fix),
                 };
-                report.findings.push(urgent(NO_REPORT, title, failure.text, fix));
+                let finding = urgent(NO_REPORT, title, failure.text, fix);
+                report.findings.push(Finding { is_urgent, ..finding });
             }
         }
     }

@@ -65,8 +65,8 @@ pub(super) async fn ask(settings: &Settings, for_support: bool) -> Result<Opinio
         opinions.strangers.extend(strangers);
     }
     if opinions.views.is_empty() {
-        let is_etcd =
-            matches!(opinions.silent.last(), Some(Silence { kind: Kind::Etcd { .. }, .. }));
+        let is_etcd = !opinions.silent.is_empty()
+            && opinions.silent.iter().all(|silence| matches!(silence.kind, Kind::Etcd { .. }));
         let kind = if is_etcd { FailureKind::NotKelson } else { FailureKind::Other };
         let errors: Vec<_> = opinions.silent.into_iter().map(|silence| silence.error).collect();
         let text =

@@ -7,11 +7,11 @@ use std::time::Duration;
 use kelson_api::etcdserverpb as pb;
 use kelson_api::nested::LEVELS_MAX;
 use kelson_testkit::cluster::Cluster;
-use kelson_testkit::{eventually, retry};
+use kelson_testkit::{eventually, free_port, retry};
 use kelson_tests::binaries::kelson_binary;
 use kelson_tests::metrics::metrics_at;
 use kelson_tests::request::with_token;
-use kelson_tests::tools::{peer, restore_member};
+use kelson_tests::tools::{kelson, peer, restore_member};
 use kelson_tests::{calls, request};
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -19,6 +19,21 @@ use pb::request_op::Request;
 
 use super::members::AT_ONCE;
 use super::{Mixed, etcd, nested};
+
+#[test]
+fn the_doctor_raises_no_alarm_over_etcd_and_takes_no_silent_endpoint_for_one() {
+    let mixed = Mixed::start("3.7", 1, &[]);
+    let etcd = mixed.cluster.endpoint(0);
+    let silent = format!("127.0.0.1:{}", free_port());
+    for (endpoints, heading) in [
+        (format!("{etcd},{silent}"), "URGENT: The cluster gives no report"),
+        (format!("{silent},{etcd}"), "URGENT: The cluster gives no report"),
+        (etcd, "WARNING: No endpoint runs this version of Kelson"),
+    ] {
+        let said = kelson(["doctor", "--endpoints", &endpoints]);
+        assert!(said.code == Some(1) && said.out.starts_with(heading), "{endpoints}: {said:?}");
+    }
+}
 
 #[test]
 fn the_doctor_names_the_members_that_run_etcd() {
