@@ -4,6 +4,7 @@
 //! `WATCH_SEED=<seed> cargo test -p kelson-server watch_random`
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use kelson_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kelson_api::mvccpb::Event;
@@ -325,6 +326,10 @@ async fn finish(model: &Model, stream: &mut Watching) {
         while let Some(response) = stream.client.poll() {
             idle = 0;
             stream.take(model, response);
+        }
+        // History is read on other threads, which need the processor if the machine is busy.
+        if idle > 3 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
         yield_now().await;
     }
