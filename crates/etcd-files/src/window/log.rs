@@ -71,9 +71,10 @@ impl EtcdLogWriter {
     /// About the size of the entries after an index.
     pub(super) fn bytes_after(&self, index: u64) -> Result<u64, EtcdFileError> {
         let mut bytes = self.end.offset;
-        for (path, first) in segments(&self.dir)? {
-            if first > index && path != self.end.path {
-                bytes += len(&path)?;
+        // The length of the last file includes its reserve.
+        for (path, first) in segments(&self.dir)?.iter().rev().skip(1) {
+            if *first > index {
+                bytes += len(path)?;
             }
         }
         Ok(bytes)
