@@ -230,6 +230,7 @@ struct EtcdLogReader {
     position: u64,
     log: EtcdLog,
     has_metadata: bool,
+    has_entry: bool,
     /// The log has all entries after this index.
     whole_after: u64,
     crc: u32,
@@ -384,7 +385,8 @@ impl EtcdLogReader {
         if id.term.max(id.index) > COUNT_MAX {
             return Err(damaged("an entry has an impossible term or index"));
         }
-        let is_first = self.log.last.index == 0;
+        // A mark before the first entry does not tell where the purged files ended: its snapshot may be older.
+        let is_first = !std::mem::replace(&mut self.has_entry, true);
         if id.index == 0 || (!is_first && id.index > self.log.last.index + 1) {
             return Err(damaged("entries are missing before this one"));
         }
@@ -555,6 +557,27 @@ mod tests {
             let error = read_records([record, entry(1, 2)]).expect_err("it must be refused");
             assert!(error.contains(&format!("{what} has an impossible term or index")), "{error}");
         }
+    }
+
+    #[test]
+    fn a_gap_counts_only_between_entries_or_after_the_database() {
+        let mark =
+            |index| (SNAPSHOT, SnapshotMark { index, term: 1, conf_state: None }.encode_to_vec());
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let read = |records: &[(i64, Vec<u8>)], position| {
+            let file = file_of([&[metadata()], records].concat());
+            fs::write(dir.path().join("0000000000000002-0000000000000009.wal"), file)
+                .expect("write a file");
+            read_wal(dir.path(), position).map_err(|error| error.to_string())
+        };
+        let purged = [mark(5), entry(1, 9), entry(1, 10), mark(9), entry(1, 11)];
+        let log = read(&purged, 10).expect("etcd starts on it");
+        assert_eq!(log.snapshots, [LogId { term: 1, index: 9 }], "no entries follow the other");
+        assert_eq!(Vec::from_iter(log.entries.iter().map(|entry| entry.id.index)), [11]);
+        let error = read(&purged, 5).expect_err("the entries 6 to 8 are lost");
+        assert!(error.contains("the log begins with entry 9"), "{error}");
+        let error = read(&[mark(5), entry(1, 9), entry(1, 11)], 11).expect_err("a gap");
+        assert!(error.contains("entries are missing before this one"), "{error}");
     }
 
     #[test]

@@ -137,6 +137,7 @@ impl Run {
         let flags = [
             CHEAP.into(),
             "--snapshot-count=100".into(),
+            "--max-wals=2".into(),
             format!("--{prefix}snapshot-catchup-entries=10"),
         ];
         let cluster = Cluster::start_at(&etcd(release), images.iter().map(setup).collect(), &flags);
