@@ -362,6 +362,8 @@ fn a_request_whose_token_was_too_old_is_refused_here_too() {
 fn a_member_that_waits_for_the_others_ends_no_watch() {
     let mut cluster = Cluster::start(&etcd_binary(), 2, "http", &[]);
     (0..2).for_each(|index| cluster.kill(index));
+    // Within a rollback window, a member has no need to wait.
+    turn_window_off(&mut cluster);
     cluster.spawn_as(0, &kelson_binary());
     cluster.wait_for_log(0, "when it finds a majority");
     let refusal = |requires_leader: &'static str| {
