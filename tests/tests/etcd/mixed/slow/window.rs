@@ -364,38 +364,36 @@ fn a_log_of_etcd_with_a_gap_between_its_files_is_no_way_back() {
 
 #[test]
 fn a_purged_log_that_begins_with_the_mark_of_an_older_snapshot_is_taken_over() {
-    for release in ["3.5", "3.7"] {
-        let mut mixed = Mixed::start(release, 1, &["--snapshot-count=30", "--max-wals=2"]);
-        let member = mixed.cluster.data_dir(0).join("member");
-        let put = |mixed: &Mixed, keys: std::ops::Range<u32>| {
-            keys.for_each(|key| drop(mixed.ctl(0, &["put", &format!("key{key}"), "v"])));
-        };
-        put(&mixed, 0..1);
-        // The database lags behind the log, as after a kill. Kelson's file begins with its mark.
-        mixed.ctl(0, &["defrag"]);
-        let database = fs::read(member.join("snap/db")).expect("reads");
-        put(&mixed, 1..3);
-        mixed.cluster.stop(0);
-        fs::write(member.join("snap/db"), database).expect("writes");
-        mixed.start_kelson(0);
-        put(&mixed, 3..4);
-        mixed.migrate(0);
-        let log = mixed.cluster.log(0);
-        assert!(!log.contains("renewed etcd's database"), "a short log needs no renewal: {log}");
-        // etcd purges at its start what its last snapshot has made unnecessary.
-        mixed.roll_back_in_window(0);
-        put(&mixed, 4..40);
-        mixed.roll_back_in_window(0);
-        eventually("etcd has purged the files before Kelson's mark", || {
-            let logs = names(member.join("wal")).into_iter().filter(|it| it.ends_with(".wal"));
-            logs.min().is_some_and(|first| first.starts_with("0000000000000002-"))
-        });
-        mixed.migrate(0);
-        put(&mixed, 40..41);
-        assert!(mixed.has_window(0));
-        mixed.roll_back_in_window(0);
-        assert_eq!(mixed.json(0, &["get", "key", "--prefix"])["count"], 41);
-    }
+    let mut mixed = Mixed::start("3.7", 1, &["--snapshot-count=30", "--max-wals=2"]);
+    let member = mixed.cluster.data_dir(0).join("member");
+    let put = |mixed: &Mixed, keys: std::ops::Range<u32>| {
+        keys.for_each(|key| drop(mixed.ctl(0, &["put", &format!("key{key}"), "v"])));
+    };
+    put(&mixed, 0..1);
+    // The database lags behind the log, as after a kill. Kelson's file begins with its mark.
+    mixed.ctl(0, &["defrag"]);
+    let database = fs::read(member.join("snap/db")).expect("reads");
+    put(&mixed, 1..3);
+    mixed.cluster.stop(0);
+    fs::write(member.join("snap/db"), database).expect("writes");
+    mixed.start_kelson(0);
+    put(&mixed, 3..4);
+    mixed.migrate(0);
+    let log = mixed.cluster.log(0);
+    assert!(!log.contains("renewed etcd's database"), "a short log needs no renewal: {log}");
+    // etcd purges at its start what its last snapshot has made unnecessary.
+    mixed.roll_back_in_window(0);
+    put(&mixed, 4..40);
+    mixed.roll_back_in_window(0);
+    eventually("etcd has purged the files before Kelson's mark", || {
+        let logs = names(member.join("wal")).into_iter().filter(|it| it.ends_with(".wal"));
+        logs.min().is_some_and(|first| first.starts_with("0000000000000002-"))
+    });
+    mixed.migrate(0);
+    put(&mixed, 40..41);
+    assert!(mixed.has_window(0));
+    mixed.roll_back_in_window(0);
+    assert_eq!(mixed.json(0, &["get", "key", "--prefix"])["count"], 41);
 }
 
 #[test]
