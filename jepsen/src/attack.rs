@@ -55,7 +55,7 @@ pub(crate) fn recovery_times(seconds: Vec<f64>) -> Extra {
 pub(crate) async fn attack(run: &Run, number: usize, entry: &Entry) -> io::Result<Option<f64>> {
     let name = entry.faults.join(" and ");
     if !moves(run).await {
-        run.gap(format!("before {name}: no operation was answered for {MOVES:?}"));
+        run.finding(format!("before {name}: no operation was answered for {MOVES:?}"));
     }
     tokio::time::sleep(Duration::from_millis(entry.calm_ms)).await;
     let Some(leader) = run.monitor.settled(Duration::from_secs(30)).await else {
@@ -94,7 +94,7 @@ pub(crate) async fn attack(run: &Run, number: usize, entry: &Entry) -> io::Resul
     if recovery.is_none() {
         run.finding(format!("{name}: not all members serve {HEAL:?} after healing"));
     } else if !moves(run).await {
-        run.gap(format!("after {name}: no operation was answered for {MOVES:?}"));
+        run.finding(format!("after {name}: no operation was answered for {MOVES:?}"));
     }
     Ok(recovery)
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::call::PREFIX;
 use crate::check::{self};
 use crate::client::{Client, get, list};
+use crate::failure::Failure;
 use crate::history::{Call, Final, History, Outcome, Recorder, SPARSE};
 use crate::plan::Plan;
 use crate::report::{self, Extra};
@@ -16,12 +17,12 @@ use crate::run::{Run, Verdict, tally};
 pub(crate) fn drive(
     plan: Plan,
     work: impl AsyncFnOnce(&Run) -> io::Result<Extra>,
-) -> Result<Verdict, String> {
+) -> Result<Verdict, Failure> {
     let verdict = crate::run::inside(&plan.clone(), async |fabric| {
         let run = Run::start(plan, fabric).await?;
         run.finish(work(&run).await?).await
     });
-    verdict.map_err(|error| error.to_string())
+    Ok(verdict?)
 }
 
 impl Run {
@@ -78,7 +79,7 @@ impl Run {
     fn report_unused_calls(&self, history: &History) {
         for (kind, [ok, fail, unknown]) in tally(history) {
             if ok == 0 && kind != "member-promote" {
-                self.gap(format!("no {kind} succeeded: {fail} failed, {unknown} unknown"));
+                self.finding(format!("no {kind} succeeded: {fail} failed, {unknown} unknown"));
             }
         }
     }

@@ -6,6 +6,7 @@
 //!
 //! - `sys`: system calls for mounts and processes.
 //! - `wait`: waits for a condition.
+//! - `failure`: why a command has no verdict.
 //! - `feature`: what a run can have besides its workload and faults.
 //! - `dial`: connections to the members.
 //! - `cluster`: the members as processes.
@@ -46,6 +47,7 @@ mod cluster;
 mod commands;
 mod dial;
 mod doctor;
+mod failure;
 mod fault;
 mod feature;
 mod features;
@@ -120,26 +122,27 @@ fn main() -> ExitCode {
         Command::Run(args) => commands::run::run(args),
         Command::Scenario(args) => commands::scenario::run(args),
         Command::Soak(args) => commands::soak::run(args),
-        Command::Shrink(args) => commands::shrink::run(args),
-        Command::Report(args) => commands::report::run(args),
-        Command::Mixes(args) => commands::mixes::run(args),
-        Command::Operator(args) => operator::randomized(args),
-        Command::Upgrade(args) => operator::upgrade(args),
+        Command::Shrink(args) => commands::shrink::run(args).map_err(Into::into),
+        Command::Report(args) => commands::report::run(args).map_err(Into::into),
+        Command::Mixes(args) => commands::mixes::run(args).map_err(Into::into),
+        Command::Operator(args) => operator::randomized(args).map_err(Into::into),
+        Command::Upgrade(args) => operator::upgrade(args).map_err(Into::into),
         Command::Smoke(args) => commands::presets::smoke(args),
         Command::Migrate(args) => commands::migrate::run(args),
         Command::Storm(args) => commands::presets::storm(args),
         Command::Doctor(args) => commands::doctor::run(args),
         Command::Wiped(args) => commands::wiped::run(args),
-        Command::Mutants(args) => commands::mutants::run(args),
-        Command::KnownBad(args) => commands::known_bad::run(args),
-        Command::Selftest(args) => selftest::run(args),
+        Command::Mutants(args) => commands::mutants::run(args).map_err(Into::into),
+        Command::KnownBad(args) => commands::known_bad::run(args).map_err(Into::into),
+        Command::Selftest(args) => selftest::run(args).map_err(Into::into),
     };
     match valid {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("jepsen: {error}");
-            ExitCode::from(2)
+        Err(failure) => {
+            let (code, text) = failure.parts();
+            eprintln!("jepsen: {text}");
+            ExitCode::from(code)
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::call::PREFIX;
 use crate::check::Violation;
 use crate::client::{Client, get};
 use crate::cluster::Cluster;
+use crate::failure::Failure;
 use crate::fault::FaultRecord;
 use crate::feature::Feature;
 use crate::history::{Clock, History, Outcome, Recorder};
@@ -83,7 +84,8 @@ pub(crate) struct Run {
 pub(crate) struct Verdict {
     pub(crate) violations: Vec<Violation>,
     pub(crate) findings: Vec<String>,
-    /// Planned tests that did not happen. A run with gaps has not passed.
+    /// Planned faults that did not take effect. A run with gaps has not passed, but may be repeated. A cluster
+    /// that does not serve is never a gap, but a finding.
     pub(crate) gaps: Vec<String>,
 }
 
@@ -107,9 +109,9 @@ impl Verdict {
     }
 
     /// The result of the command: an error if the run found no problem but did not test everything.
-    pub(crate) fn end(&self) -> Result<bool, String> {
+    pub(crate) fn end(&self) -> Result<bool, Failure> {
         match self.gaps.first().filter(|_| self.found_nothing()) {
-            Some(gap) => Err(format!("not all was tested: {gap}")),
+            Some(gap) => Err(Failure::NotCovered(format!("not all was tested: {gap}"))),
             None => Ok(self.found_nothing()),
         }
     }

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use crate::cluster::{Cluster, Setup};
 use crate::dial;
+use crate::failure::Failure;
 use crate::feature::Feature;
 use crate::history::{Clock, Recorder};
 use crate::monitor::Monitor;
@@ -86,7 +87,10 @@ impl Run {
         if leader.is_none() {
             run.cluster.lock().stop(true)?;
             let logs = run.dir.display();
-            return Err(io::Error::other(format!("the members never served; logs in {logs}")));
+            return Err(io::Error::new(
+                Failure::OUTAGE,
+                format!("the members never served; logs in {logs}"),
+            ));
         }
         if run.plan.etcd_members > 0 {
             for member in &members[run.plan.etcd_members..] {

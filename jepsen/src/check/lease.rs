@@ -257,7 +257,8 @@ fn overdue(
     let mut late = Vec::new();
     for (lease, known) in leases {
         let from = known.latest.max(known.revoked.unwrap_or(0));
-        let due = |from: u64| from + known.ttl * SECOND + BOUND;
+        // A granted TTL is at least one and a half election timeouts, and the grace after an outage grows with those.
+        let due = |from: u64| from + known.ttl * SECOND + BOUND.max(3 * known.ttl * SECOND);
         let seen = find_ends.get(lease).map_or(over, |end| end.seen);
         // The end of a lease without keys is not visible in the log, so only leases with keys
         // count.

@@ -5,6 +5,7 @@ use strum::VariantArray;
 
 use super::episodes::{Tally, episode};
 use crate::doctor::ROWS;
+use crate::failure::Failure;
 use crate::nemesis::Fault;
 use crate::plan::PlanArgs;
 use crate::workload::Workload;
@@ -23,7 +24,7 @@ pub(crate) struct Args {
     plan: PlanArgs,
 }
 
-pub(crate) fn run(Args { names, rate, list, plan }: Args) -> Result<bool, String> {
+pub(crate) fn run(Args { names, rate, list, plan }: Args) -> Result<bool, Failure> {
     let plan = plan.plan("doctor")?;
     let dir = plan.into.clone().unwrap_or_else(|| plan.store.join(format!("doctor-{}", plan.seed)));
     let faults = Fault::all()
@@ -35,7 +36,7 @@ pub(crate) fn run(Args { names, rate, list, plan }: Args) -> Result<bool, String
         faults.chain(workloads.map(|it| (it.name(), "none", "--workload"))).collect();
     let is_named = |name: &String, case: &(&str, &str, &str)| name == case.0 || name == case.1;
     if let Some(name) = names.iter().find(|name| !cases.iter().any(|case| is_named(name, case))) {
-        return Err(format!("{name} is no fault, class or workload"));
+        return Err(format!("{name} is no fault, class or workload").into());
     }
     cases.retain(|case| names.is_empty() || names.iter().any(|name| is_named(name, case)));
     if list {

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use crate::failure::Failure;
 use crate::plan::Plan;
 use crate::report::Summary;
 use crate::sys;
@@ -12,8 +13,10 @@ use crate::sys;
 pub(super) struct Tally {
     runs: usize,
     violated: usize,
-    /// Runs that found no problem, but did not test everything or left no result.
+    /// Runs that found no problem, but did not test everything.
     untested: usize,
+    /// Runs that left no result, for example because their members never served.
+    failed: usize,
 }
 
 impl Tally {
@@ -22,16 +25,21 @@ impl Tally {
         match summary {
             Some(summary) if summary.valid => {}
             Some(summary) if summary.violations > 0 => self.violated += 1,
-            _ => self.untested += 1,
+            Some(_) => self.untested += 1,
+            None => self.failed += 1,
         }
     }
 
     /// The result of the command, by the same rules as for a single run.
-    pub(super) fn end(&self) -> Result<bool, String> {
-        match (self.violated, self.untested) {
-            (0, 0) if self.runs == 0 => Err("nothing was tested".into()),
-            (0, 0) => Ok(true),
-            (0, untested) => Err(format!("not all was tested in {untested} of {} runs", self.runs)),
+    pub(super) fn end(&self) -> Result<bool, Failure> {
+        let Self { runs, violated, untested, failed } = self;
+        match (violated, failed, untested) {
+            (0, 0, 0) if *runs == 0 => Err("nothing was tested".into()),
+            (0, 0, 0) => Ok(true),
+            (0, 0, _) => {
+                Err(Failure::NotCovered(format!("not all was tested in {untested} of {runs} runs")))
+            }
+            (0, _, _) => Err(format!("{failed} of {runs} runs left no result").into()),
             _ => Ok(false),
         }
     }
@@ -97,6 +105,6 @@ mod tests {
         let mut tally = Tally::default();
         assert!(tally.end().is_err());
         tally.add(None);
-        assert!(tally.end().is_err());
+        assert!(matches!(tally.end(), Err(Failure::Harness(_))), "nobody may repeat it");
     }
 }

@@ -8,6 +8,7 @@ use kelson_image::Kind;
 use kelson_random::Rng;
 
 use crate::attack::attack;
+use crate::failure::Failure;
 use crate::finish::drive;
 use crate::migration::{to_etcd, to_kelson, until_healthy};
 use crate::nemesis::Fault;
@@ -41,7 +42,7 @@ pub(crate) struct Args {
     plan: PlanArgs,
 }
 
-pub(crate) fn run(Args { rounds, workload, rate, plan }: Args) -> Result<bool, String> {
+pub(crate) fn run(Args { rounds, workload, rate, plan }: Args) -> Result<bool, Failure> {
     let mut plan = plan.plan("migrate")?;
     if plan.members < 3 || plan.etcd_members > 0 {
         return Err(

@@ -254,7 +254,7 @@ fn wait(mut child: Child, until: Instant) -> io::Result<End> {
             return Ok(match status.code() {
                 Some(0) => End::Passed,
                 // 2: the test could not test anything. `None`: a signal ended it.
-                Some(2) | None => End::Useless,
+                Some(2 | 3) | None => End::Useless,
                 Some(_) => End::Failed,
             });
         }

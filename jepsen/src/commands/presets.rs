@@ -8,6 +8,7 @@ use std::time::Duration;
 use kelson_random::Rng;
 
 use crate::attack::{HEAL, recovery_times, strike};
+use crate::failure::Failure;
 use crate::finish::drive;
 use crate::nemesis::Fault;
 use crate::plan::{Plan, PlanArgs};
@@ -41,7 +42,7 @@ fn under_load(
     plan: Plan,
     rate: u64,
     work: impl AsyncFnOnce(&Run) -> io::Result<Extra>,
-) -> Result<bool, String> {
+) -> Result<bool, Failure> {
     if plan.members < 3 {
         return Err("partitions need 3 members".into());
     }
@@ -53,7 +54,7 @@ fn under_load(
 }
 
 /// One fault after the other, with a recovery after each.
-pub(crate) fn smoke(Args { seconds, rate, only, plan }: Args) -> Result<bool, String> {
+pub(crate) fn smoke(Args { seconds, rate, only, plan }: Args) -> Result<bool, Failure> {
     let faults = Fault::named(&only, &Fault::SMOKE)?;
     under_load(plan.plan("smoke")?, rate, async |run| {
         tokio::time::sleep(Duration::from_secs(3)).await;
@@ -113,7 +114,7 @@ async fn smoke_step(run: &Run, fault: Fault, hold: Duration) -> io::Result<Optio
 }
 
 /// Random faults, up to two at a time, often before the cluster has recovered from the previous ones.
-pub(crate) fn storm(Args { seconds, rate, only, plan }: Args) -> Result<bool, String> {
+pub(crate) fn storm(Args { seconds, rate, only, plan }: Args) -> Result<bool, Failure> {
     let faults = Fault::named(&only, &Fault::STORM)?;
     let mut plan = plan.plan("storm")?;
     // With so short a log, a member that was away for a second or two needs a snapshot.

@@ -11,6 +11,7 @@ use kelson_testkit::page;
 
 use crate::cluster::Target;
 use crate::doctor;
+use crate::failure::Failure;
 use crate::fault::Class;
 use crate::feature::Feature;
 use crate::features;
@@ -61,7 +62,7 @@ pub(crate) struct Args {
     plan: PlanArgs,
 }
 
-pub(crate) fn run(args: Args) -> Result<bool, String> {
+pub(crate) fn run(args: Args) -> Result<bool, Failure> {
     let faults = wanted(&args)?;
     let Args { smoke, workload, seconds, rate, disk, plan, .. } = args;
     let name = if smoke { "run-smoke".into() } else { format!("run-{}", workload.name()) };
@@ -102,7 +103,7 @@ fn carry_out(
     schedule: &Schedule,
     shape: Shape,
     time: Duration,
-) -> Result<bool, String> {
+) -> Result<bool, Failure> {
     let verdict = inside(&plan.clone(), async |fabric| {
         let (run, _gateway) = features::start(plan, fabric).await?;
         schedule.save(&run.dir.join("schedule.json"))?;
@@ -117,7 +118,7 @@ fn carry_out(
         let measured = features::carry_out(&run, schedule).await?;
         run.finish(measured).await
     });
-    verdict.map_err(|error| error.to_string())?.end()
+    verdict?.end()
 }
 
 /// The faults selected by name or class, or else all that are available for such a run.

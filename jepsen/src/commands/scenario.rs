@@ -9,6 +9,7 @@ use kelson_testkit::page;
 
 use super::episodes::{Tally, episode};
 use crate::cluster::Target;
+use crate::failure::Failure;
 use crate::finish::drive;
 use crate::history::SPARSE;
 use crate::plan::{Plan, PlanArgs};
@@ -32,7 +33,7 @@ pub(crate) struct Args {
     plan: PlanArgs,
 }
 
-pub(crate) fn run(Args { names, rate, is_old, plan }: Args) -> Result<bool, String> {
+pub(crate) fn run(Args { names, rate, is_old, plan }: Args) -> Result<bool, Failure> {
     let plan = plan.plan("scenario")?;
     match names.as_slice() {
         [one] => play(plan, *one, rate, is_old),
@@ -46,10 +47,10 @@ pub(crate) fn run(Args { names, rate, is_old, plan }: Args) -> Result<bool, Stri
 
 /// Runs one scenario. `is_old` omits the flag that etcd before 3.6 refuses. Such an etcd always
 /// keeps 5,000 log entries, so scenarios that need a short log also need more load.
-fn play(mut plan: Plan, scenario: Scenario, rate: u64, is_old: bool) -> Result<bool, String> {
+fn play(mut plan: Plan, scenario: Scenario, rate: u64, is_old: bool) -> Result<bool, Failure> {
     plan.name = format!("scenario-{}", scenario.name());
     if let Some(reason) = scenario.impossible(&plan) {
-        return Err(format!("{}: {reason}", scenario.name()));
+        return Err(format!("{}: {reason}", scenario.name()).into());
     }
     plan.members = scenario.initial_members(&plan);
     plan.spare = scenario.spares();
@@ -78,14 +79,14 @@ async fn staged(run: &Run, scenario: Scenario) -> io::Result<Extra> {
     run.say(&format!("{}: {}", scenario.name(), scenario.claim()));
     tokio::time::sleep(std::time::Duration::from_secs(3)).await;
     if let Err(error) = scenario.play(run).await {
-        run.gap(format!("{}: {error}", scenario.name()));
+        run.finding(format!("{}: {error}", scenario.name()));
     }
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     Ok(Vec::new())
 }
 
 /// Runs each scenario in a separate process and prints a table.
-fn several(plan: &Plan, scenarios: &[Scenario]) -> Result<bool, String> {
+fn several(plan: &Plan, scenarios: &[Scenario]) -> Result<bool, Failure> {
     let named = format!("scenarios-{}-{}", plan.target.name(), plan.seed);
     let dir = plan.into.clone().unwrap_or_else(|| plan.store.join(named));
     let mut table = String::from("| scenario | claim | verdict |\n|---|---|---|\n");

@@ -10,6 +10,7 @@ use strum::VariantArray;
 
 use super::episodes::episode;
 use crate::cluster::Target;
+use crate::failure::Failure;
 use crate::feature::Feature;
 use crate::features;
 use crate::plan::{Plan, PlanArgs};
@@ -17,9 +18,10 @@ use crate::report::Summary;
 use crate::workload::Workload;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// How often an episode is tried until it has tested everything. After so many seeds in a row without
-/// that, the command ends, because the binary under test or the harness must be broken.
+/// How often an episode is tried, with the same seed, until all its faults have taken effect.
 const TRIES: usize = 3;
+/// The election timeouts that installers set, which the episodes take in turn. Unit: milliseconds.
+const ELECTION_TIMEOUTS: [u64; 3] = [1_000, 5_000, 10_000];
 /// One of so many episodes runs on `--shim-bin`. It shares no factor with the number of workloads.
 const SHIM_EVERY: u64 = 5;
 
@@ -33,7 +35,7 @@ struct Totals {
     faults: usize,
     operations: usize,
     events: usize,
-    /// Tries that did not test everything or left no result. They neither passed nor found a violation.
+    /// Tries that did not test everything. They neither passed nor found a violation.
     inconclusive: usize,
     is_violated: bool,
 }
@@ -55,7 +57,7 @@ pub(crate) struct Args {
     plan: PlanArgs,
 }
 
-pub(crate) fn run(args: Args) -> Result<bool, String> {
+pub(crate) fn run(args: Args) -> Result<bool, Failure> {
     let Args { hours, seconds, mut without, shim_bin, plan } = args;
     let plan = plan.plan("soak")?;
     if !(hours > 0.0 && hours <= 10_000.0) {
@@ -70,7 +72,6 @@ pub(crate) fn run(args: Args) -> Result<bool, String> {
             .map_err(|error| format!("{error}; --without={} leaves it out", feature.name()))?;
     }
     let mut totals = Totals::default();
-    let mut fruitless = 0;
     for seed in plan.seed.. {
         let episode_plan = match &shim_bin {
             Some(bin) if seed.is_multiple_of(SHIM_EVERY) => {
@@ -78,17 +79,13 @@ pub(crate) fn run(args: Args) -> Result<bool, String> {
             }
             _ => plan.clone(),
         };
-        let has_verdict = totals.episode(&episode_plan, seed, seconds, &without)?;
+        totals.episode(&episode_plan, seed, seconds, &without)?;
         println!("so far: {totals:?}");
         if totals.is_violated || totals.time >= HOUR.mul_f64(hours) {
-            return Ok(!totals.is_violated);
-        }
-        fruitless = if has_verdict { 0 } else { fruitless + 1 };
-        if fruitless == TRIES {
             break;
         }
     }
-    Err(format!("{TRIES} seeds in a row have not tested everything, in {TRIES} tries each"))
+    Ok(!totals.is_violated)
 }
 
 /// The workload and the features of a seed.
@@ -103,25 +100,30 @@ fn draw(seed: u64, without: &[Feature]) -> (Workload, BTreeSet<Feature>) {
 }
 
 impl Totals {
-    /// Tries the episode of a seed until it has a verdict. Returns false if no try has one.
+    /// Tries the episode of a seed until it has a verdict.
     fn episode(
         &mut self,
         plan: &Plan,
         seed: u64,
         seconds: u64,
         without: &[Feature],
-    ) -> Result<bool, String> {
+    ) -> Result<(), Failure> {
         let (workload, features) = draw(seed, without);
         let features: Vec<String> = features.into_iter().map(Feature::name).collect();
         let line = format!("run --workload={} --seconds={seconds} --seed={seed}", workload.name());
         let mut words: Vec<String> = line.split(' ').map(str::to_owned).collect();
         words.extend(features.iter().map(|feature| format!("--with={feature}")));
+        // Each round through the workloads shifts the timeouts, so that each workload gets each timeout.
+        let turn = seed % Workload::VARIANTS.len() as u64 + seed / Workload::VARIANTS.len() as u64;
+        let timeout = ELECTION_TIMEOUTS[turn as usize % ELECTION_TIMEOUTS.len()];
+        words.push(format!("--flag=--election-timeout={timeout}"));
+        words.push(format!("--flag=--heartbeat-interval={}", timeout / 10));
         for attempt in 1..=TRIES {
             println!("episode: {}", words.join(" "));
             let place = plan.dir().join(format!("{seed}-{}-{attempt}", workload.name()));
             let begun = Instant::now();
             let summary = episode(plan, &words, &place)?;
-            if !self.take(summary.as_ref()) {
+            if !self.take(&summary.ok_or(format!("no result in {}", place.display()))?) {
                 continue;
             }
             self.time += begun.elapsed();
@@ -130,18 +132,17 @@ impl Totals {
                 false => std::fs::remove_dir_all(&place).map_err(|error| error.to_string())?,
                 true => println!("violated: {}", place.display()),
             }
-            return Ok(true);
+            return Ok(());
         }
-        Ok(false)
+        Err(Failure::NotCovered(format!("seed {seed} has not tested everything, in {TRIES} tries")))
     }
 
     /// Counts an episode if it has a verdict, and returns whether it has.
-    fn take(&mut self, summary: Option<&Summary>) -> bool {
-        let Some(summary) = summary.filter(|summary| summary.valid || summary.violations > 0)
-        else {
+    fn take(&mut self, summary: &Summary) -> bool {
+        if !summary.valid && summary.violations == 0 {
             self.inconclusive += 1;
             return false;
-        };
+        }
         self.episodes += 1;
         self.faults += summary.faults.values().sum::<usize>();
         self.operations += summary.operations;
@@ -162,7 +163,7 @@ mod tests {
         let store = dir.path().display().to_string();
         let words = ["--hours=0.001", "--store", &store, "--without=backups,migrations,upgrade"];
         let outcome = run(crate::plan::parse(&words).expect("valid"));
-        assert!(outcome.is_err_and(|error| error.contains("seeds in a row")));
+        assert!(matches!(outcome, Err(Failure::Harness(text)) if text.contains("no result")));
     }
 
     #[test]
@@ -173,7 +174,7 @@ mod tests {
         });
         let summary: Summary = serde_json::from_value(summary).expect("a summary");
         let mut totals = Totals::default();
-        assert!(!totals.take(Some(&summary)));
+        assert!(!totals.take(&summary));
         assert_eq!((totals.inconclusive, totals.episodes, totals.is_violated), (1, 0, false));
     }
 }

@@ -5,6 +5,7 @@
 use std::io;
 use std::time::Duration;
 
+use crate::failure::Failure;
 use crate::finish::drive;
 use crate::nemesis::member::replace_dead;
 use crate::plan::PlanArgs;
@@ -24,7 +25,7 @@ pub(crate) struct Args {
     plan: PlanArgs,
 }
 
-pub(crate) fn run(Args { existing, plan }: Args) -> Result<bool, String> {
+pub(crate) fn run(Args { existing, plan }: Args) -> Result<bool, Failure> {
     let mut plan = plan.plan("wiped")?;
     if plan.members < 3 {
         return Err("a cluster of fewer than 3 members does not survive this".into());

@@ -126,7 +126,7 @@ pub(super) async fn check(run: &Run) -> io::Result<()> {
     let points: Vec<i64> =
         (2..=last).filter(|it| ranges.iter().any(|range| range.contains(it))).collect();
     if points.is_empty() {
-        run.gap(format!("no recovery point up to revision {last} can be restored"));
+        run.finding(format!("no recovery point up to revision {last} can be restored"));
         return Ok(());
     }
     let revision = *Rng::fork(run.plan.seed, 91).pick(&points);

@@ -141,7 +141,7 @@ pub(crate) async fn carry_out(run: &Run, schedule: &Schedule) -> io::Result<Extr
         run.cluster.lock().folder(member).join("audit").metadata().is_ok_and(|file| file.len() > 0)
     };
     if run.plan.has(Feature::Audit) && !(1..=run.plan.members).any(has_lines) {
-        run.gap("no audit log has a line".to_owned());
+        run.finding("no audit log has a line".to_owned());
     }
     if run.plan.has(Feature::Backups)
         && let Err(error) = backups::check(run).await

@@ -55,7 +55,7 @@ pub(super) async fn second_voter(run: &Run) -> io::Result<()> {
             lines.set();
             run.say(&format!("{what}: {pairs} writes through it, each read through the leader"));
             if serves.is_none() || pairs == 0 {
-                run.gap(format!("{what} acknowledged nothing"));
+                run.finding(format!("{what} acknowledged nothing"));
             }
             joined.push(new);
         }

@@ -52,7 +52,7 @@ async fn lose(run: &Run, lost: &[&str], what: &str) -> io::Result<()> {
         cluster.restart(blind)?;
     }
     if last.outcome != Outcome::Ok {
-        run.gap(format!("{what}: the last write had no answer: {:?}", last.error));
+        run.finding(format!("{what}: the last write had no answer: {:?}", last.error));
     }
     // The other member must already answer requests, because some members start over only if no
     // other member contradicts them.
@@ -77,7 +77,7 @@ async fn lose(run: &Run, lost: &[&str], what: &str) -> io::Result<()> {
     replace_dead(run, victim, new).await?;
     recovered(run, "after the replacement").await?;
     if run.writes(since, run.clock.now()) == 0 {
-        run.gap(format!("{what}: nothing was written afterwards"));
+        run.finding(format!("{what}: nothing was written afterwards"));
     }
     Ok(())
 }

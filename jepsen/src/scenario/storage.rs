@@ -210,7 +210,7 @@ pub(super) async fn kill_after_ack(run: &Run) -> io::Result<()> {
         }
         note(run, "all end right after an answer", from, &members);
         if op.outcome != Outcome::Ok {
-            run.gap(format!("the write before the end had no answer: {:?}", op.error));
+            run.finding(format!("the write before the end had no answer: {:?}", op.error));
         }
         recovered(run, "after the end of all").await?;
         wait(0.5).await;

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::SystemTime;
 
 use super::steps::{self, Step};
 use super::{lints, nextest};
@@ -61,9 +62,13 @@ fn smoke_run(server: &Path) -> Result<(), String> {
     until_covered(smoke.arg("--store").arg(root().join("target/jepsen/ci")))
 }
 
-/// On a busy machine a planned fault may not take effect. That is neither a pass nor a violation, so
-/// the run is repeated.
+/// On a busy machine a planned fault may not take effect. That is neither a pass nor a violation, so the run is
+/// repeated with the same seed. Any other failure, such as a cluster that does not serve, ends the step at once.
 pub(super) fn until_covered(jepsen: &mut Command) -> Result<(), String> {
+    if !jepsen.get_args().any(|argument| argument.to_string_lossy().starts_with("--seed")) {
+        let now = SystemTime::UNIX_EPOCH.elapsed().map_err(|error| error.to_string())?;
+        jepsen.arg(format!("--seed={}", now.as_millis()));
+    }
     for _ in 0..3 {
         match jepsen.status().map_err(|error| format!("run {jepsen:?}: {error}"))?.code() {
             Some(0) => return Ok(()),
@@ -72,4 +77,22 @@ pub(super) fn until_covered(jepsen: &mut Command) -> Result<(), String> {
         }
     }
     Err(format!("{jepsen:?} could not put all faults in force, three times"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_fault_without_effect_is_repeated_and_with_its_seed() {
+        for (code, runs) in [(0, 1), (1, 1), (NOT_COVERED, 3), (3, 1)] {
+            let log = tempfile::NamedTempFile::new().expect("a file");
+            let mut jepsen = Command::new("sh");
+            jepsen.arg("-c").arg(format!("echo \"$1\" >>\"$0\"; exit {code}")).arg(log.path());
+            assert_eq!(until_covered(&mut jepsen).is_ok(), code == 0);
+            let log = std::fs::read_to_string(log.path()).expect("it was written");
+            let seeds = Vec::from_iter(log.lines());
+            assert!(seeds[0].starts_with("--seed=") && seeds == vec![seeds[0]; runs], "{log}");
+        }
+    }
 }
