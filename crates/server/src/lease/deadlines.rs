@@ -1,4 +1,4 @@
-//! The table of lease deadlines, by the leader's monotonic clock. It has no clock and sends
+//! The table of lease deadlines, by the lease clock. It reads no clock and sends
 //! nothing: the lessor passes the time to each call and proposes what the table returns. A lease is
 //! identified by its grant, not by its id, because an id may be granted again at any time.
 
@@ -20,8 +20,6 @@ pub(super) struct Deadlines {
     /// When to check each lease. Exactly one entry per lease: (`Deadline::check_at`, id).
     order: BTreeSet<(Instant, i64)>,
     pub(super) open_proposals: OpenProposals,
-    /// Renewed leases whose countdown is still in the log.
-    pub(super) stale_countdowns: HashSet<i64>,
 }
 
 /// Proposals of this member that may still be applied. They are kept when the member loses its
@@ -33,30 +31,18 @@ pub(super) struct OpenProposals {
     revoked_ids: HashSet<i64>,
     /// Whether checkpoints were proposed. They name no grants either.
     has_checkpoints: bool,
-    /// The seconds of each countdown that was proposed, by id.
-    pub(super) countdowns: HashMap<i64, i64>,
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct Deadline {
-    pub(super) grant: u64,
+    grant: u64,
     pub(super) ends: Instant,
     /// The same as `ends`, or later if the end was proposed and may have to be proposed again.
     check_at: Instant,
     /// A checkpoint that was applied, or may still be, gives the lease less time than it has.
-    pub(super) has_checkpoint: bool,
+    has_checkpoint: bool,
     /// Its time comes from the election, not from a renewal or a grant.
-    pub(super) is_restarted: bool,
-    pub(super) countdown: Option<Countdown>,
-}
-
-/// See `countdown`.
-#[derive(Clone, Copy)]
-pub(super) struct Countdown {
-    /// At the election.
-    pub(super) seconds: i64,
-    /// An earlier leader has begun it.
-    pub(super) is_resumed: bool,
+    is_restarted: bool,
 }
 
 /// The result of an attempt to renew a lease.
@@ -96,7 +82,6 @@ impl Deadlines {
     pub(super) fn demote(&mut self) -> HashMap<i64, Deadline> {
         self.term = None;
         self.order = BTreeSet::new();
-        self.stale_countdowns = HashSet::new();
         std::mem::take(&mut self.leases)
     }
 
@@ -104,7 +89,6 @@ impl Deadlines {
     pub(super) fn inherit(&mut self, id: i64, ends: Instant) {
         let Some(deadline) = self.leases.get_mut(&id).filter(|it| it.is_restarted) else { return };
         deadline.is_restarted = false;
-        deadline.countdown.take_if(|countdown| !countdown.is_resumed);
         if ends < deadline.ends {
             self.order.remove(&(deadline.check_at, id));
             deadline.ends = ends;
@@ -130,7 +114,6 @@ impl Deadlines {
             // The leader of the term before may still tell its time.
             if let Some(deadline) = self.leases.get_mut(id).filter(|_| old.is_restarted) {
                 deadline.is_restarted = true;
-                deadline.countdown = new.countdown;
             }
         }
     }
@@ -170,11 +153,6 @@ impl Deadlines {
         self.set(lease, later(now, lease.row.ttl));
         let has_checkpoint = self.open_proposals.has_checkpoints
             || known.is_some_and(|deadline| deadline.has_checkpoint);
-        let is_counted =
-            lease.row.remaining_ttl > 0 || self.open_proposals.countdowns.contains_key(&id);
-        if is_counted && !has_checkpoint {
-            self.stale_countdowns.insert(id);
-        }
         if has_checkpoint { DeadlineRenewal::StaleCheckpoint } else { DeadlineRenewal::Renewed }
     }
 
@@ -182,6 +160,11 @@ impl Deadlines {
     pub(super) fn left(&self, lease: &GrantedLease, now: Instant) -> Option<Duration> {
         let deadline = self.leases.get(&lease.row.id)?;
         (deadline.grant == lease.grant).then(|| deadline.ends.saturating_duration_since(now))
+    }
+
+    /// Whether [`Deadlines::due`] has a lease to look at.
+    pub(super) fn has_due(&self, now: Instant) -> bool {
+        self.order.first().is_some_and(|(check_at, _)| *check_at <= now)
     }
 
     /// Up to `most` expired leases as pairs of id and grant, the longest expired first. The same
@@ -247,7 +230,7 @@ impl Deadlines {
         }
     }
 
-    pub(super) fn may_expire(&self, id: i64) -> bool {
+    fn may_expire(&self, id: i64) -> bool {
         id == MIRROR_LEASE || !self.leases.contains_key(&MIRROR_LEASE)
     }
 
@@ -256,19 +239,11 @@ impl Deadlines {
         let grant = lease.grant;
         let known =
             self.leases.get(&id).is_some_and(|old| old.grant == grant && old.has_checkpoint);
-        let shortens = |seconds: &i64| (1..lease.row.ttl).contains(seconds);
         let has_checkpoint = known
             || self.open_proposals.has_checkpoints
-            || self.open_proposals.countdowns.get(&id).is_some_and(shortens)
-            || shortens(&lease.row.remaining_ttl);
-        let deadline = Deadline {
-            grant,
-            ends,
-            check_at: ends,
-            has_checkpoint,
-            is_restarted: false,
-            countdown: None,
-        };
+            || (1..lease.row.ttl).contains(&lease.row.remaining_ttl);
+        let deadline =
+            Deadline { grant, ends, check_at: ends, has_checkpoint, is_restarted: false };
         if let Some(old) = self.leases.insert(id, deadline) {
             self.order.remove(&(old.check_at, id));
         }

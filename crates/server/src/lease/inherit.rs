@@ -15,7 +15,7 @@ use kelson_api::peer::lease_times_client::LeaseTimesClient;
 use kelson_api::peer::lease_times_server::{LeaseTimes, LeaseTimesServer};
 use kelson_api::peer::{InheritReply, InheritRequest};
 use kelson_storage::LogId;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Response, Status};
 
 use super::tenure::{LEGACY_TIME, Legacy, Promotion};
@@ -121,21 +121,19 @@ impl Lessor {
 
     /// Returns whether these are the times of the leader before. They run on from now.
     async fn adopt(&self, promotion: Promotion, times: InheritReply) -> bool {
-        let received = Instant::now();
+        let received = self.now();
         let Some(from) = times.position.map(|it| LogId { term: it.term, index: it.index }) else {
             return false;
         };
         let node = self.app.node.clone();
         let reading = move || node.leases_granted_between(from, promotion.position);
         let Ok(Some(granted)) = tokio::task::spawn_blocking(reading).await else { return false };
-        // A renewal that waited for the election must find its lease.
-        let earliest = promotion.at + self.app.limits.election_timeout;
         let mut deadlines = self.deadlines.lock();
         if self.is_current(promotion) {
             for (id, millis) in times.ids.into_iter().zip(times.millis) {
                 let ends = received.checked_add(Duration::from_millis(millis));
                 if let Some(ends) = ends.filter(|_| !granted.contains(&id)) {
-                    deadlines.inherit(id, ends.max(earliest));
+                    deadlines.inherit(id, ends.max(promotion.earliest));
                 }
             }
         }

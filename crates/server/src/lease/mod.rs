@@ -1,9 +1,9 @@
-//! The lessor: decides when each lease ends. The leader's monotonic clock tells when to propose the
+//! The lessor: decides when each lease ends. The leader's lease clock (`clock`) tells when to propose the
 //! end, and the lease exists until that entry is applied. Deadlines are not stored: a new leader
-//! takes them from the one before (`inherit`), and restarts them if that has crashed (`countdown`).
+//! takes them from the previous leader (`inherit`). If that leader has crashed, all leases restart, as in etcd.
 //! Other members forward every question about time to the leader (`forward`).
 
-mod countdown;
+mod clock;
 mod deadlines;
 mod forward;
 mod inherit;
@@ -24,13 +24,14 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::app::App;
+use clock::LeaseClock;
 use deadlines::{Deadlines, later, whole_seconds};
 use tenure::{LEGACY_TIME, Legacy, Promotion, Tenure};
 
 /// Time between two scans for expired leases.
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A shorter time between two looks at the quorum is no pause, however short the election timeout is.
+/// After an outage of two election timeouts, and at least this long, clients get a grace period to reconnect.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// For how long after its last quorum a leader renews leases without asking. It depends on no flag, because the
@@ -64,6 +65,8 @@ pub(crate) struct Lessor {
     deadlines: Mutex<Deadlines>,
     /// Lock it after `deadlines`.
     tenure: Mutex<Tenure>,
+    /// Lock it last.
+    clock: Mutex<LeaseClock>,
     /// Changes when the outcome of a proposal is known.
     outcomes: watch::Sender<()>,
     /// Held for writing while checkpoints are proposed, and for reading while one is cleared.
@@ -84,6 +87,7 @@ impl Lessor {
             app: app.clone(),
             deadlines: Mutex::default(),
             tenure: Mutex::default(),
+            clock: LeaseClock::new(Instant::now(), app.limits.heartbeat + RENEWAL_WINDOW).into(),
             outcomes: watch::Sender::new(()),
             checkpoint_lock: RwLock::default(),
         }
@@ -125,10 +129,12 @@ impl Lessor {
         if let Some(time) = kelson_storage::failpoint::delay("beforeCheckpointInLeaseRenew") {
             tokio::time::sleep(time).await;
         }
+        // The renewal counts from its arrival. Only the response may have to wait for a quorum.
+        let on_arrival = self.try_renew(id);
         if self.app.limits.fast_lease_keep_alive && self.is_acknowledged() {
             // Without a read barrier, this member may not know a lease that was just granted
             // through another one. So only a success is answered without one.
-            match self.try_renew(id) {
+            match on_arrival {
                 RenewalResult::Renewed(lease) => return Ok(self.finish_renewal(&lease)),
                 RenewalResult::StaleCheckpoint(lease, term) => {
                     return self.clear_and_finish_renewal(&lease, term).await;
@@ -160,6 +166,8 @@ impl Lessor {
                 // A new leader restarts the lease's time.
                 moved = roles.changed() => moved,
                 () = tokio::time::sleep_until(deadline) => return Err(Error::Timeout),
+                // The lease clock goes back after an outage, and the lease may then have time left.
+                () = tokio::time::sleep(SCAN_INTERVAL) => Ok(()),
             };
             moved.map_err(|_| Error::Stopped)?;
         }
@@ -206,10 +214,10 @@ impl Lessor {
     ) -> Result<LeaseTimeToLiveResponse, Error> {
         self.app.node.read_barrier().await?;
         let mut response = LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
-        let now = Instant::now();
         let Some(mut deadlines) = self.leading() else {
             return Err(Error::NotPrimaryLessor);
         };
+        let now = self.now();
         if let Some(lease) = self.app.reader.granted_lease(id) {
             deadlines.reconcile_one(&lease, now);
             // After an election the deadline includes a grace period, which clients must not see.
@@ -225,8 +233,8 @@ impl Lessor {
     /// All leases, the one that ends soonest first. Only the leader knows the remaining time; other
     /// members sort by the granted TTL.
     pub(crate) fn by_time_left(&self) -> Vec<i64> {
-        let now = Instant::now();
         let deadlines = self.leading();
+        let now = self.now();
         let granted = self.app.reader.granted_leases();
         let mut leases: Vec<(Duration, i64)> = granted
             .iter()
@@ -249,6 +257,23 @@ impl Lessor {
 
     /// Ends expired leases while this member leads, until the future is dropped.
     pub(super) async fn run(self: Arc<Self>) {
+        // The lease clock must see the acknowledgments also while a scan waits for its proposals.
+        let keep_time = async {
+            let mut ticker = self.app.node.ticker(SCAN_INTERVAL);
+            loop {
+                ticker.tick_or_idle(!self.app.reader.has_leases()).await;
+                drop(self.leading());
+            }
+        };
+        tokio::join!(keep_time, Arc::clone(&self).end_expired());
+    }
+
+    /// The time by the lease clock.
+    fn now(&self) -> Instant {
+        self.clock.lock().read(Instant::now())
+    }
+
+    async fn end_expired(self: Arc<Self>) {
         let mut ticker = self.app.node.ticker(SCAN_INTERVAL);
         let mut proposals = JoinSet::new();
         let mut last_checkpoint = Instant::now();
@@ -256,26 +281,22 @@ impl Lessor {
         loop {
             ticker.tick_or_idle(!self.app.reader.has_leases()).await;
             while proposals.try_join_next().is_some() {}
-            let (term, mut due) = self.scan();
+            let expiry = self.scan();
             let promotion = self.tenure.lock().promotion;
             if let Some(promotion) = promotion.filter(|_| promotion != known_promotion) {
                 proposals.spawn(Arc::clone(&self).inherit(promotion));
-                if promotion.has_countdowns {
-                    proposals.spawn(Arc::clone(&self).count_down(promotion));
-                }
             }
             known_promotion = promotion;
             self.tenure.lock().legacy.take_if(|legacy| legacy.since.elapsed() > LEGACY_TIME);
-            if !due.is_empty() && !self.still_leads(term).await {
-                for (id, _) in due.drain(..) {
-                    self.record_outcome(|deadlines| deadlines.revocation_settled(id, term));
+            if let Some((term, scanned)) = expiry
+                && self.still_leads(term).await
+            {
+                for (id, grant) in self.take_due(term, scanned) {
+                    if proposals.len() >= PROPOSALS_MAX {
+                        proposals.join_next().await;
+                    }
+                    proposals.spawn(Arc::clone(&self).revoke_expired(id, grant, term));
                 }
-            }
-            for (id, grant) in due {
-                if proposals.len() >= PROPOSALS_MAX {
-                    proposals.join_next().await;
-                }
-                proposals.spawn(Arc::clone(&self).revoke_expired(id, grant, term));
             }
             if let Some(every) = self.app.limits.lease_checkpoint
                 && last_checkpoint.elapsed() >= every
@@ -286,16 +307,13 @@ impl Lessor {
         }
     }
 
-    /// Updates the deadlines. Returns the term that this member leads, and the leases to end now,
-    /// as pairs of id and grant.
-    fn scan(&self) -> (Term, Vec<(i64, u64)>) {
+    /// Updates the deadlines. If a lease has expired, returns the term that this member leads, and the time.
+    fn scan(&self) -> Option<(Term, Instant)> {
         // A change of leases is noted before its entry counts as applied.
         let reader = &self.app.reader;
         let applied = reader.applied();
-        let Some(mut deadlines) = self.leading() else {
-            return (Term::default(), Vec::new());
-        };
-        let now = Instant::now();
+        let mut deadlines = self.leading()?;
+        let now = self.now();
         match reader.take_changed_leases() {
             Some(changed) => {
                 for id in changed {
@@ -311,7 +329,17 @@ impl Lessor {
         if applied.term == term.0 {
             self.tenure.lock().position = applied;
         }
-        (term, deadlines.due(now, SCAN_MAX, self.app.limits.request_timeout))
+        deadlines.has_due(now).then_some((term, now))
+    }
+
+    /// The leases to end, as pairs of id and grant. They had expired at the time of a scan, and no outage since
+    /// that scan has given them their time back.
+    fn take_due(&self, term: Term, scanned: Instant) -> Vec<(i64, u64)> {
+        let Some(mut deadlines) = self.leading().filter(|it| it.term == Some(term)) else {
+            return Vec::new();
+        };
+        let due_by = self.clock.lock().settled(Instant::now()).min(scanned);
+        deadlines.due(due_by, SCAN_MAX, self.app.limits.request_timeout)
     }
 
     fn try_renew(&self, id: i64) -> RenewalResult {
@@ -321,7 +349,7 @@ impl Lessor {
         let Some(lease) = self.app.reader.granted_lease(id) else {
             return RenewalResult::Unknown;
         };
-        match deadlines.renew(&lease, Instant::now()) {
+        match deadlines.renew(&lease, self.now()) {
             deadlines::DeadlineRenewal::Renewed => RenewalResult::Renewed(lease),
             deadlines::DeadlineRenewal::StaleCheckpoint => {
                 RenewalResult::StaleCheckpoint(lease, deadlines.term.unwrap_or_default())
@@ -372,17 +400,16 @@ impl Lessor {
             let since = Instant::now();
             tenure.legacy = Some(Legacy {
                 since,
-                acknowledged: tenure.acknowledged.unwrap_or(since),
+                acknowledged: self.clock.lock().at_last_quorum(),
                 position: tenure.position,
                 leases: deadlines.demote(),
                 is_claimed: false,
             });
             tenure.promotion = None;
         }
-        tenure.acknowledged = tenure.acknowledged.max(acknowledged);
-        let is_new_term = tenure.last_restart.is_none_or(|(term, _)| term != status.term);
-        if status.leader.is_some() && !status.is_leader && is_new_term {
-            tenure.last_restart = Some((status.term, Instant::now()));
+        if acknowledged > tenure.acknowledged {
+            tenure.acknowledged = acknowledged;
+            self.clock.lock().acknowledge(Instant::now());
         }
         if leads && deadlines.term.is_none() {
             self.promote(&mut deadlines, &mut tenure, applied);
@@ -395,26 +422,24 @@ impl Lessor {
         let term = Term(applied.term);
         let is_same_term = deadlines.open_proposals.term == term;
         let leases = self.app.reader.granted_leases();
-        let at = Instant::now();
-        deadlines.promote(term, &leases, at, self.grace());
-        // Leases run neither during the grace nor while a leader is replaced. A member that has just started
-        // cannot tell how long the leader before has lasted.
-        let last_restart = tenure.last_restart.replace((term.0, at)).map_or(at, |(_, last)| last);
-        let since_restart = (at - last_restart).saturating_sub(4 * self.grace());
-        let has_countdowns =
-            !self.app.node.is_mixed() && deadlines.begin_countdowns(&leases, since_restart);
+        let now = self.now();
+        let earliest = now + self.app.limits.election_timeout;
+        deadlines.promote(term, &leases, now, self.grace());
         let before = tenure.legacy.take_if(|legacy| legacy.position.term == term.0);
         if let Some(before) = &before {
-            let earliest = at + self.app.limits.election_timeout;
-            deadlines.resume(&before.leases, at - before.acknowledged, earliest);
+            deadlines.resume(&before.leases, now - before.acknowledged, earliest);
         }
         let may_inherit = !is_same_term || before.is_some();
         // The entry that is being applied may have granted one of these leases.
         let last = self.app.node.log().id_at(self.app.node.status().committed_index);
         let position = last.filter(|last| last.term == term.0 && !leases.is_empty());
         tenure.position = applied;
-        tenure.promotion =
-            position.map(|position| Promotion { at, position, may_inherit, has_countdowns });
+        tenure.promotion = position.map(|position| Promotion {
+            at: Instant::now(),
+            earliest,
+            position,
+            may_inherit,
+        });
     }
 
     /// Whether the present deadlines began with this promotion.

@@ -11,17 +11,11 @@ use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest};
 use kelson_raft::{ProposeError, Term};
 use kelson_storage::GrantedLease;
-use tokio::time::Instant;
 
-use super::countdown::Round;
-use super::tenure::Promotion;
 use super::{Lessor, RETRY_PAUSE};
 
 /// Most leases in one checkpoint command.
 const CHECKPOINT_BATCH: usize = 1000;
-
-/// Time between two looks at the countdowns. The time between their checkpoints doubles from there.
-const COUNTDOWN_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Lessor {
     /// Proposes the end of one lease, but only as the leader of this term: clients may have renewed
@@ -57,41 +51,13 @@ impl Lessor {
         let _exclusive = self.checkpoint_lock.write().await;
         let (term, long) = match self.leading() {
             Some(mut deadlines) => {
-                let long = deadlines.start_checkpoints(Instant::now(), at_least);
+                let long = deadlines.start_checkpoints(self.now(), at_least);
                 (deadlines.term.unwrap_or_default(), long)
             }
             None => return,
         };
         self.record_checkpoints(&long, term).await;
         self.record_outcome(|deadlines| deadlines.checkpoints_settled(term));
-    }
-
-    /// Records the countdowns of a promotion, as long as that lasts.
-    pub(super) async fn count_down(self: Arc<Self>, promotion: Promotion) {
-        let mut next_count = COUNTDOWN_INTERVAL;
-        let mut has_ended = false;
-        while self.is_current(promotion) {
-            tokio::time::sleep(COUNTDOWN_INTERVAL).await;
-            let elapsed = promotion.at.elapsed();
-            let round = if has_ended {
-                Round::Clear
-            } else if self.app.node.is_mixed() {
-                has_ended = true;
-                Round::End
-            } else if elapsed >= next_count {
-                next_count *= 2;
-                Round::Count(elapsed)
-            } else {
-                Round::Clear
-            };
-            let _exclusive = self.checkpoint_lock.write().await;
-            let checkpoints = match self.leading().filter(|_| self.is_current(promotion)) {
-                Some(mut it) => it.start_round(round, |id| self.app.reader.granted_lease(id)),
-                None => return,
-            };
-            self.record_checkpoints(&checkpoints, promotion.term()).await;
-            self.deadlines.lock().countdowns_settled(promotion.term());
-        }
     }
 
     /// Returns once none of them can be applied any more.

@@ -18,8 +18,6 @@ pub(super) const LEGACY_TIME: Duration = Duration::from_secs(60);
 pub(super) struct Tenure {
     /// A member leads this term, so this one must renew nothing in an earlier one.
     pub(super) claimed_term: u64,
-    /// The last term whose leader this member has seen restart the leases, and when.
-    pub(super) last_restart: Option<(u64, Instant)>,
     /// While this member leads, unless it found no leases.
     pub(super) promotion: Option<Promotion>,
     /// The deadlines know each lease that was granted up to this entry.
@@ -33,11 +31,13 @@ pub(super) struct Tenure {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Promotion {
     pub(super) at: Instant,
+    /// No inherited deadline is earlier, so that a renewal that waited for the election finds its lease. By
+    /// the lease clock.
+    pub(super) earliest: Instant,
     /// The deadlines began with leases that were granted up to this entry.
     pub(super) position: LogId,
     /// False if it has forgotten which leases it has renewed earlier in this term.
     pub(super) may_inherit: bool,
-    pub(super) has_countdowns: bool,
 }
 
 impl Promotion {
@@ -49,7 +49,8 @@ impl Promotion {
 /// The last deadlines of a former leader.
 pub(super) struct Legacy {
     pub(super) since: Instant,
-    /// The leases stand still from this moment on, because no client may have been able to renew them.
+    /// The lease clock at the last quorum. Later time does not count, because no client may have been able to
+    /// renew a lease.
     pub(super) acknowledged: Instant,
     pub(super) position: LogId,
     pub(super) leases: HashMap<i64, Deadline>,

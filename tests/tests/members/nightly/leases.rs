@@ -336,28 +336,31 @@ mod slow {
         is_in_time(&mut leases).await;
     }
 
-    /// No leader lasts as long as the leases.
+    /// The outage is too short for an election. One lease is renewed within it, and the other one after it.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn leaders_that_keep_crashing_end_a_lease_that_nobody_renews_and_no_other() {
-        const TTL: i64 = 6;
-        let mut cluster = start::cluster(3, &[]);
-        let mut leases = LeaseClient::new(cluster.channel(0));
+    async fn a_short_loss_of_quorum_ends_no_lease() {
+        const TTL: i64 = 8;
+        let cluster = start::cluster(3, &["--heartbeat-interval=500", "--election-timeout=5000"]);
+        let leader = cluster.leader().await;
+        let mut leases = LeaseClient::new(cluster.channel(leader));
+        let mut during = leases.clone();
         grant(&mut leases, 1, TTL).await;
         grant(&mut leases, 2, TTL).await;
-        for _ in 0..12 {
-            let leader = cluster.leader().await;
-            cluster.kill(leader);
-            cluster.spawn(leader);
-            let mut leases = LeaseClient::new(cluster.channel((leader + 1) % 3));
-            for _ in 0..3 {
-                assert_eq!(renew(&mut leases, 2).await.expect("an answer"), TTL);
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-            cluster.wait_ready(leader);
-            if left(&mut leases, 1).await < 0 {
-                return;
-            }
-        }
-        panic!("each election has restarted the lease");
+        let granted = Instant::now();
+        let at = |millis| tokio::time::sleep_until(granted + Duration::from_millis(millis));
+        let followers = [1, 2].map(|step| (leader + step) % 3);
+        let outage = async {
+            at(4_500).await;
+            followers.iter().for_each(|member| cluster.pause(*member));
+            at(8_700).await;
+            followers.iter().for_each(|member| cluster.resume(*member));
+            at(9_500).await;
+            renew(&mut leases, 2).await.expect("an answer")
+        };
+        let renewal = async {
+            at(5_500).await;
+            renew(&mut during, 1).await.expect("an answer")
+        };
+        assert_eq!(tokio::join!(renewal, outage), (TTL, TTL));
     }
 }
