@@ -1,11 +1,13 @@
 //! Opens byte streams to members by URL: TCP or Unix socket, with TLS if the URL says so.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use kelson_config::{Config, TlsSettings, Url};
+use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -25,6 +27,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A quiet TCP connection is probed after this time, and then at this interval.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(10);
 
+/// How long the addresses of a name may take before the address of the member's last call is dialed, too.
+const CALLER_DELAY: Duration = Duration::from_millis(250);
+/// The time for that address after a refusal. The refusal reports a crashed leader, so it must not wait long.
+const CALLER_TIME_AFTER_REFUSAL: Duration = Duration::from_millis(50);
+
 /// A byte stream, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -43,6 +50,8 @@ struct DialSettings {
     client_tls: OnceCell<ClientTls>,
     /// The address from which connections leave; `None` = the system chooses.
     source: Option<IpAddr>,
+    /// The address from which the member with this host name and port has last called.
+    callers: Mutex<HashMap<(String, u16), IpAddr>>,
 }
 
 impl Dialer {
@@ -73,8 +82,24 @@ impl Dialer {
         let client_tls = OnceCell::new_with(client_tls);
         let config = config.clone();
         let settings = settings.clone();
-        let shared = Arc::new(DialSettings { config, settings, client_tls, source });
+        let shared = Arc::new(DialSettings {
+            config,
+            settings,
+            client_tls,
+            source,
+            callers: Mutex::default(),
+        });
         Ok(Self { shared })
+    }
+
+    /// Records that the member with this URL has called from `address`. After a member has restarted at a new
+    /// address, as a pod does, its name may resolve to the old address for minutes.
+    pub fn note_caller(&self, url: &str, address: IpAddr) {
+        let Ok(url) = Url::parse(url.trim_end_matches('/')) else { return };
+        // A call from loopback comes through a local proxy, or from a member that needs no DNS.
+        if url.host().parse::<IpAddr>().is_err() && !address.is_loopback() {
+            self.shared.callers.lock().insert((url.host().to_owned(), url.port()), address);
+        }
     }
 
     /// Opens a stream to a URL: `http`, `https`, `unix` or `unixs`.
@@ -119,10 +144,45 @@ impl Dialer {
     }
 
     async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
-        let DialSettings { config, source, .. } = &*self.shared;
-        let addresses = tokio::net::lookup_host((host, port)).await?;
-        first_to_accept(addresses, *source, CONNECT_TIMEOUT.max(config.election())).await
+        let DialSettings { config, source, callers, .. } = &*self.shared;
+        let limit = CONNECT_TIMEOUT.max(config.election());
+        let by_name = async {
+            first_to_accept(tokio::net::lookup_host((host, port)).await?, *source, limit).await
+        };
+        let caller = callers.lock().get(&(host.to_owned(), port)).copied();
+        match caller {
+            Some(caller) => {
+                or_caller(by_name, connect_from(*source, (caller, port).into()), limit).await
+            }
+            None => by_name.await,
+        }
     }
+}
+
+/// Prefers the connection by name, because the source of a call may be a gateway. Reports the failure by name.
+async fn or_caller<T>(
+    by_name: impl Future<Output = io::Result<T>>,
+    to_caller: impl Future<Output = io::Result<T>>,
+    limit: Duration,
+) -> io::Result<T> {
+    let (mut by_name, mut to_caller) = (std::pin::pin!(by_name), std::pin::pin!(to_caller));
+    let delayed = async {
+        tokio::time::sleep(CALLER_DELAY).await;
+        (&mut to_caller).await
+    };
+    let failure = tokio::select! {
+        dialed = &mut by_name => match dialed {
+            Ok(stream) => return Ok(stream),
+            Err(failure) => failure,
+        },
+        dialed = delayed => return match dialed {
+            Ok(stream) => Ok(stream),
+            Err(_) => by_name.await,
+        },
+    };
+    let is_refused = failure.kind() == io::ErrorKind::ConnectionRefused;
+    let limit = if is_refused { CALLER_TIME_AFTER_REFUSAL } else { limit };
+    in_time(limit, to_caller).await.map_err(|_| failure)
 }
 
 /// With the feature gate `SetMemberLocalAddr`: the first advertised peer address that is neither loopback nor
@@ -209,5 +269,31 @@ mod tests {
         assert_eq!(source_address(&config), None);
         config.feature_gates.set("SetMemberLocalAddr", true).expect("a gate");
         assert_eq!(source_address(&config), "2001:db8::1".parse().ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_address_of_the_last_call_counts_only_if_the_name_leads_nowhere() {
+        use io::ErrorKind::{ConnectionRefused, TimedOut};
+        let after = async |millis, result: Result<&'static str, io::ErrorKind>| {
+            tokio::time::sleep(Duration::from_millis(millis)).await;
+            result.map_err(io::Error::from)
+        };
+        let (name, caller) = (Ok("name"), Ok("caller"));
+        for (by_name, to_caller, expected, millis) in [
+            ((200, name), (0, caller), name, 200),
+            ((400, name), (0, Err(ConnectionRefused)), name, 400),
+            ((1000, Err(TimedOut)), (10, caller), caller, 260),
+            ((0, Err(ConnectionRefused)), (10, caller), caller, 10),
+            ((0, Err(ConnectionRefused)), (9000, caller), Err(ConnectionRefused), 50),
+        ] {
+            let begun = tokio::time::Instant::now();
+            let (by_name, to_caller) =
+                (after(by_name.0, by_name.1), after(to_caller.0, to_caller.1));
+            let dialed = or_caller(by_name, to_caller, CONNECT_TIMEOUT).await;
+            assert_eq!(
+                (dialed.map_err(|it| it.kind()), begun.elapsed().as_millis()),
+                (expected, millis)
+            );
+        }
     }
 }

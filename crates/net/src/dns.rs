@@ -1,10 +1,20 @@
-//! Looks up SRV and PTR records, which the C library cannot do.
+//! The lookups that the system's resolver cannot do: SRV records, and all PTR records of an address. They follow
+//! Go's resolver, which asks one server at a time, in the order of `/etc/resolv.conf`.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use hickory_resolver::TokioResolver;
-use hickory_resolver::proto::rr::{Name, RData};
+use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig};
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::net::{DnsError, NetError};
+use hickory_resolver::proto::op::ResponseCode;
+use hickory_resolver::proto::rr::{Name, RData, RecordType};
+
+use crate::resolv_conf::ResolvConf;
+
+const PORT: u16 = 53;
+const NO_SUCH_HOST: &str = "no such host";
 
 /// An SRV record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,17 +30,63 @@ pub struct SrvRecord {
 }
 
 /// Queries the system's name servers.
-pub struct Resolver(TokioResolver);
+pub struct Resolver {
+    conf: ResolvConf,
+    /// One client for each server, because hickory stops at the first server that refuses.
+    servers: Vec<TokioResolver>,
+}
 
 impl Resolver {
     /// Follows `/etc/resolv.conf`.
     ///
     /// # Errors
-    /// The file cannot be read, or names no server.
+    /// The DNS client cannot be created.
     pub fn from_system() -> io::Result<Self> {
-        let resolver = TokioResolver::builder_tokio().and_then(|builder| builder.build());
-        let unusable = |error| io::Error::other(format!("cannot use /etc/resolv.conf: {error}"));
-        resolver.map(Self).map_err(unusable)
+        let read =
+            |path| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
+        let host_name = read("/proc/sys/kernel/hostname");
+        let conf = ResolvConf::parse(&read("/etc/resolv.conf"), host_name.trim());
+        let servers = Vec::from_iter(conf.servers.iter().map(|server| (*server, PORT).into()));
+        Self::new(conf, &servers)
+    }
+
+    fn new(conf: ResolvConf, servers: &[SocketAddr]) -> io::Result<Self> {
+        let client = |address: &SocketAddr| {
+            let mut server = match conf.uses_tcp {
+                true => NameServerConfig::tcp(address.ip()),
+                false => NameServerConfig::udp_and_tcp(address.ip()),
+            };
+            server.connections.iter_mut().for_each(|connection| connection.port = address.port());
+            let config = ResolverConfig::from_name_servers(vec![server]);
+            let mut builder =
+                TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
+            let options = builder.options_mut();
+            options.timeout = conf.timeout;
+            // The number of retries. `query` repeats whole rounds instead.
+            options.attempts = 0;
+            options.use_hosts_file = ResolveHosts::Never;
+            builder.build().map_err(io::Error::other)
+        };
+        Ok(Self { servers: servers.iter().map(client).collect::<io::Result<_>>()?, conf })
+    }
+
+    /// The answer of the first server that knows whether the absolute `name` has records of this type.
+    async fn query(&self, name: Name, kind: RecordType) -> Result<Vec<RData>, String> {
+        let mut failure = String::new();
+        for server in self.servers.iter().cycle().take(self.conf.attempts * self.servers.len()) {
+            failure = match server.lookup(name.clone(), kind).await {
+                Ok(found) => return Ok(found.answers().iter().map(|it| it.data.clone()).collect()),
+                Err(NetError::Dns(DnsError::NoRecordsFound(none))) => {
+                    // An empty answer without a zone may be the referral of a server that does not recurse.
+                    if none.response_code == ResponseCode::NXDomain || none.soa.is_some() {
+                        return Err(NO_SUCH_HOST.to_owned());
+                    }
+                    NO_SUCH_HOST.to_owned()
+                }
+                Err(error) => error.to_string(),
+            };
+        }
+        Err(failure)
     }
 
     /// Returns all SRV records of `_service._tcp.domain`, preferred ones first. The search list completes
@@ -40,13 +96,20 @@ impl Resolver {
     /// No server answered, or the name has no SRV records.
     pub async fn services(&self, service: &str, domain: &str) -> io::Result<Vec<SrvRecord>> {
         let text = format!("_{service}._tcp.{domain}");
-        let failed = |reason: String| io::Error::other(format!("lookup {text}: {reason}"));
-        let name = Name::from_str_relaxed(&text).map_err(|error| failed(error.to_string()))?;
-        let found = self.0.srv_lookup(name).await.map_err(|error| {
-            let is_unknown = error.is_no_records_found();
-            failed(if is_unknown { "no such host".to_owned() } else { error.to_string() })
-        })?;
-        let records = found.answers().iter().filter_map(|record| match &record.data {
+        let mut found = Err(NO_SUCH_HOST.to_owned());
+        let candidates = self.conf.candidates(&text);
+        // A malformed search domain gives no name.
+        for name in candidates.iter().filter_map(|name| Name::from_str_relaxed(name).ok()) {
+            match self.query(name, RecordType::SRV).await {
+                Err(reason) if reason == NO_SUCH_HOST => {}
+                result => found = result,
+            }
+            if found.is_ok() {
+                break;
+            }
+        }
+        let found = found.map_err(|reason| io::Error::other(format!("lookup {text}: {reason}")))?;
+        let records = found.iter().filter_map(|record| match record {
             RData::SRV(srv) => Some(SrvRecord {
                 priority: srv.priority,
                 weight: srv.weight,
@@ -65,8 +128,9 @@ impl Resolver {
     /// # Errors
     /// No server answered, or there is no such name.
     pub(crate) async fn names_of(&self, address: IpAddr) -> io::Result<Vec<String>> {
-        let found = self.0.reverse_lookup(Name::from(address)).await.map_err(io::Error::other)?;
-        let names = found.answers().iter().filter_map(|record| match &record.data {
+        let found =
+            self.query(Name::from(address), RecordType::PTR).await.map_err(io::Error::other)?;
+        let names = found.iter().filter_map(|record| match record {
             RData::PTR(name) => Some(host(name)),
             _ => None,
         });
@@ -80,8 +144,8 @@ fn host(name: &Name) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use hickory_resolver::config::{NameServerConfig, ResolverConfig};
-    use hickory_resolver::net::runtime::TokioRuntimeProvider;
+    use std::time::Duration;
+
     use hickory_resolver::proto::op::Message;
     use hickory_resolver::proto::rr::Record;
     use hickory_resolver::proto::rr::rdata::{PTR, SRV};
@@ -99,6 +163,16 @@ pub(crate) mod tests {
 
     /// A resolver whose only name server runs in this test, and knows these records.
     pub(crate) async fn knowing(known: Vec<(&'static str, RData)>) -> Resolver {
+        let server = server(known, ResponseCode::NXDomain, Duration::ZERO).await;
+        Resolver::new(ResolvConf::parse("", ""), &[server]).expect("a resolver")
+    }
+
+    /// Starts a name server that answers after a `delay`, and gives `unknown` for names that it does not know.
+    async fn server(
+        known: Vec<(&'static str, RData)>,
+        unknown: ResponseCode,
+        delay: Duration,
+    ) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
         let address = socket.local_addr().expect("an address");
         tokio::spawn(async move {
@@ -109,14 +183,30 @@ pub(crate) mod tests {
                 for (_, data) in known.iter().filter(|(of, _)| name(of) == asked) {
                     reply.answers.push(Record::from_rdata(asked.clone(), 9, data.clone()));
                 }
+                if reply.answers.is_empty() {
+                    reply.metadata.response_code = unknown;
+                }
+                tokio::time::sleep(delay).await;
                 socket.send_to(&reply.to_vec().expect("a message"), from).await.expect("sent");
             }
         });
-        let mut server = NameServerConfig::udp(address.ip());
-        server.connections[0].port = address.port();
-        let config = ResolverConfig::from_name_servers(vec![server]);
-        let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-        Resolver(builder.build().expect("a resolver"))
+        address
+    }
+
+    #[tokio::test]
+    async fn the_first_server_that_knows_the_answer_decides() {
+        use ResponseCode::{NXDomain, NoError, NotImp, Refused, ServFail};
+        let known = vec![("_s._tcp.site.a.test", srv(0, 2380, "m.a.test"))];
+        let own = server(known, NXDomain, Duration::from_millis(50)).await;
+        let finds = async |servers: &[SocketAddr]| {
+            let conf = ResolvConf::parse("search .b.test c.test\\032d.test a.test", "");
+            Resolver::new(conf, servers).expect("a resolver").services("s", "site").await.is_ok()
+        };
+        for code in [NXDomain, NoError, NotImp, Refused, ServFail] {
+            let faster = server(Vec::new(), code, Duration::ZERO).await;
+            assert!(finds(&[own, faster]).await, "{code}");
+            assert_eq!(finds(&[faster, own]).await, code != NXDomain, "{code}");
+        }
     }
 
     #[tokio::test]

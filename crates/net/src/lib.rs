@@ -2,6 +2,7 @@
 //!
 //! Each module uses only those above it in this list:
 //!
+//! - `resolv_conf`: reads `/etc/resolv.conf`.
 //! - `dns`: asks name servers what the C library cannot ask.
 //! - `srv`: finds the members of a new cluster by SRV records.
 //! - `tls`: TLS for both ends of a connection, with etcd's rules for certificates.
@@ -12,6 +13,7 @@
 pub mod dial;
 pub mod dns;
 pub mod jwt;
+mod resolv_conf;
 pub mod srv;
 pub mod tls;
 pub mod token;

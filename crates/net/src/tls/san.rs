@@ -109,6 +109,13 @@ async fn is_one_of(address: IpAddr, hosts: &[String]) -> bool {
     if listed.iter().any(|name| is_covered(name, hosts)) {
         return true;
     }
+    let named = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&address)).await;
+    match named {
+        Ok(Ok(name)) if is_covered(name.trim_end_matches('.'), hosts) => return true,
+        // The system's resolver returns only one name, and the address may have more.
+        Ok(Ok(_)) => {}
+        _ => return false,
+    }
     let Ok(resolver) = Resolver::from_system() else { return false };
     let names = resolver.names_of(address).await.unwrap_or_default();
     names.iter().any(|name| is_covered(name, hosts))

@@ -13,7 +13,7 @@ use super::share::Share;
 /// The other end of a connection. Requests have it among their extensions.
 #[derive(Default)]
 pub(crate) struct Remote {
-    pub(super) address: Option<SocketAddr>,
+    pub(crate) address: Option<SocketAddr>,
     common_name: Option<Arc<str>>,
     /// Known from the first call on.
     pub(crate) client: OnceLock<Arc<Client>>,

@@ -45,6 +45,11 @@ impl Dialer {
         Self { traffic, ..self }
     }
 
+    /// See [`dial::Dialer::note_caller`].
+    pub(crate) fn note_caller(&self, url: &str, address: std::net::IpAddr) {
+        self.inner.note_caller(url, address);
+    }
+
     /// Returns the connector that the raft crate needs.
     #[must_use]
     pub(crate) fn connector(&self) -> PeerConnector {

@@ -1,6 +1,8 @@
-//! Counts the bytes of gRPC calls from other members, by the member id that the caller states. The
-//! services decide whether a call is allowed.
+//! Counts the bytes of gRPC calls from other members, by the member id that the caller states, and notes
+//! the address from which each member calls. The services decide whether a call is allowed.
 
+use std::collections::HashMap;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
@@ -9,13 +11,18 @@ use bytes::Bytes;
 use futures::TryFutureExt;
 use http::{Request, Response};
 use hyper::body::{Body, Frame, SizeHint};
+use kelson_raft::Node;
 use kelson_storage::Reader;
+use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::runtime::Handle;
 use tonic::Status;
+use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
+use super::dial::Dialer;
+use crate::activity::client::Remote;
 use crate::activity::job::Job;
 use crate::metrics::Metrics;
 
@@ -34,17 +41,36 @@ const BRIEF_CALLS: [&str; 4] = [
 #[derive(Clone)]
 pub(crate) struct PeerGrpcService {
     routes: Routes,
-    reader: Reader,
+    node: Node,
+    dialer: Dialer,
+    /// The address of each member that the dialer has been given.
+    callers: Arc<Mutex<HashMap<u64, IpAddr>>>,
     metrics: Arc<Metrics>,
     /// Runs the calls that are not brief.
     workers: Handle,
 }
 
 impl PeerGrpcService {
-    /// Wraps `routes` in the counters. `reader` knows the members.
+    /// Wraps `routes` in the counters.
     #[must_use]
-    pub(crate) fn new(routes: Routes, reader: Reader, metrics: Arc<Metrics>) -> Self {
-        Self { routes: routes.prepare(), reader, metrics, workers: Handle::current() }
+    pub(crate) fn new(routes: Routes, node: Node, dialer: Dialer, metrics: Arc<Metrics>) -> Self {
+        let (routes, callers) = (routes.prepare(), Arc::default());
+        Self { routes, node, dialer, callers, metrics, workers: Handle::current() }
+    }
+
+    /// Gives the dialer the address of a member that calls from a new one.
+    fn note_caller<B>(&self, sender: u64, request: &Request<B>) {
+        let remote = request.extensions().get::<Arc<Remote>>().and_then(|remote| remote.address);
+        let Some(address) = remote.map(|address| address.ip().to_canonical()) else { return };
+        if self.callers.lock().get(&sender) == Some(&address)
+            || self.node.check_peer(&MetadataMap::from_headers(request.headers().clone())).is_err()
+        {
+            return;
+        }
+        for (_, url) in self.node.peer_urls().iter().filter(|(id, _)| *id == sender) {
+            self.dialer.note_caller(url, address);
+            self.callers.lock().insert(sender, address);
+        }
     }
 
     /// Answers one call.
@@ -59,7 +85,8 @@ impl PeerGrpcService {
         let text = request.headers().get(SENDER).and_then(|value| value.to_str().ok());
         let sender = text.and_then(|text| u64::from_str_radix(text, 16).ok());
         let counters = sender.map(|id| {
-            let reader = self.reader.clone();
+            self.note_caller(id, &request);
+            let reader = self.node.reader().clone();
             let metrics = Arc::clone(&self.metrics);
             Arc::new(MemberCounters { id, reader, metrics, found: OnceLock::new() })
                 as Arc<dyn FrameObserver>
@@ -182,7 +209,7 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct Calls(parking_lot::Mutex<Vec<String>>);
+    struct Calls(Mutex<Vec<String>>);
 
     impl FrameObserver for Calls {
         fn received(&self, bytes: usize) {

@@ -331,7 +331,8 @@ impl Server {
         let routes = routes.add_service(app.authenticator.peer_service());
         self.peer_grpc.send_replace(Some(PeerGrpcService::new(
             routes,
-            app.reader.clone(),
+            app.node.clone(),
+            dialer.clone(),
             Arc::clone(&app.metrics),
         )));
         // This cannot fail, because a server starts only one member.
