@@ -68,6 +68,11 @@ impl MemberProcess {
         let _absent = fs::remove_file(&delay);
         command(&lab_dir.binary, &lab_dir.server, log)
             .and_then(|mut command| {
+                // The metrics address is on loopback, and a lab is there to be looked into. This is a variable
+                // because etcd ignores an unknown variable, but refuses an unknown flag.
+                if !lab_dir.record.server_flags.iter().any(|flag| flag.contains("-status-public")) {
+                    command.env("ETCD_STATUS_PUBLIC", "true");
+                }
                 Self::spawn(
                     command
                         .env(kelson_storage::SYNC_DELAY_VARIABLE, delay)
@@ -182,8 +187,6 @@ fn flags(lab_dir: &LabDir, entry: &MemberRecord, certs: Option<&Certs>) -> Vec<S
         format!("--listen-peer-urls={}", record.url(addresses.peer)),
         format!("--initial-advertise-peer-urls={}", record.url(addresses.advertised)),
         format!("--listen-metrics-urls=http://{}", addresses.metrics),
-        // That address is on loopback, and a lab is there to be looked into.
-        "--status-public".to_owned(),
         format!("--initial-cluster={}", entry.initial_cluster),
         format!("--initial-cluster-state={}", if entry.joined { "existing" } else { "new" }),
         format!("--initial-cluster-token={}", record.token),

@@ -39,7 +39,7 @@ pub(super) fn observability_flags() -> Vec<Flag> {
             "status-public",
             status_public,
             Full,
-            "Show names of keys, members and clients on /status and /metrics without login or certificate."
+            "Show names of keys, members and clients on --listen-metrics-urls without login or certificate."
         ),
         flag!("status-page", status_page, Full, "Serve the page /status."),
         flag!(

@@ -116,7 +116,6 @@ impl Reporter {
     /// Who asks a member that is not ready. Its users and tokens may be outdated, so none counts.
     pub(crate) fn early_viewer(&self, is_over_tls: bool) -> Viewer {
         match is_over_tls && needs_certificate(&self.config) {
-            _ if self.config.status_public => Viewer::Root,
             true => Viewer::Certified,
             false => Viewer::Stranger,
         }

@@ -92,7 +92,8 @@ impl StatusPage {
             self.reporter.get().is_none_or(|reporter| reporter.app.reader.is_auth_enabled());
         let is_at_gateway = matches!(listener, ListenerKind::Client { .. }) && self.serves_gateway;
         let is_client = self.has_certificate(request) || is_at_gateway && !self.needs_certificate;
-        self.is_public || self.gateway.is_ready() && !has_users && is_client
+        let is_public = self.is_public && matches!(listener, ListenerKind::Metrics);
+        is_public || self.gateway.is_ready() && !has_users && is_client
     }
 
     pub(super) async fn answer(
