@@ -12,6 +12,8 @@ use super::value::parse_integer;
 /// needs about 200 nodes and 4 levels.
 const NODES_MAX: usize = 10_000;
 const DEPTH_MAX: usize = 16;
+/// Most continuation lines that lack their indentation. Each costs a pass of the parser.
+const CONTINUATIONS_MAX: usize = 100;
 /// Most text that the aliases of a document stand for. Unit: bytes.
 const ALIASED_MAX: usize = 4 << 20;
 
@@ -79,6 +81,7 @@ impl Scalar {
 /// # Errors
 /// The problem and its line.
 pub(super) fn parse(text: &str) -> Result<Document, String> {
+    let text = &indent_continuations(text);
     let mut reader = Reader {
         lines: text.lines().collect(),
         events: Parser::new_from_str(text),
@@ -97,6 +100,36 @@ pub(super) fn parse(text: &str) -> Result<Document, String> {
         };
         return Ok(Document { root, repeated: reader.repeated });
     }
+}
+
+/// etcd's library lets a value in quotes or brackets continue in any column, but the parser demands that such a
+/// line is indented. Leading spaces mean nothing there, so this adds them to each line that the parser rejects.
+fn indent_continuations(text: &str) -> String {
+    let indent_of = |line: &str| line.len() - line.trim_start_matches([' ', '-']).len();
+    let mut lines = Vec::from_iter(text.split_inclusive('\n').map(str::to_owned));
+    let indent =
+        " ".repeat(lines.iter().map(|line| indent_of(line)).max().unwrap_or(0).min(80) + 2);
+    let mut text = text.to_owned();
+    for _ in 0..CONTINUATIONS_MAX {
+        let Some(error) = Parser::new_from_str(&text).take(NODES_MAX).find_map(Result::err) else {
+            break;
+        };
+        // The error names the first line of a quoted value, and otherwise the rejected line.
+        let first = match error.info() {
+            "invalid indentation in quoted scalar" => error.marker().line(),
+            "invalid indentation" | "invalid indentation in flow construct" => {
+                error.marker().line().saturating_sub(1)
+            }
+            _ => break,
+        };
+        let Some(line) = lines.iter_mut().skip(first).find(|line| !line.starts_with(&indent))
+        else {
+            break;
+        };
+        line.insert_str(0, &indent);
+        text = lines.concat();
+    }
+    text
 }
 
 struct Reader<'a> {
@@ -403,6 +436,22 @@ mod tests {
             ("2".into(), "5".into())
         );
         assert!(matches!(find(&entries, "f"), Value::Map(_)));
+    }
+
+    #[test]
+    fn a_value_in_quotes_or_brackets_may_continue_in_any_column() {
+        for text in [
+            "a: \"x,\\\n@y,\\\n@z\"\nb: 1\n",
+            "a: 'x\r\n\r\n@y'\r\nb: 1\r\n",
+            "a: [\n@x,\n@\"y\"\n@]\nb: {\n@c: [d\n@e]\n@}\n",
+            "a:\n  b: [x,\n@y]\n  c: \"x\n @y\"\nd: 1\n",
+        ] {
+            assert_eq!(
+                entries(&text.replace('@', "")),
+                entries(&text.replace('@', "    ")),
+                "{text}"
+            );
+        }
     }
 
     #[test]
