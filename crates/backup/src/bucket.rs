@@ -264,19 +264,27 @@ impl Bucket {
 }
 
 fn connect(bucket: &str, settings: &BucketSettings) -> Result<AmazonS3Builder, String> {
-    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    // A Secret that was made from a file, or with `echo`, ends with a line feed.
+    let trimmed = |value: &str| Some(value.trim().to_owned()).filter(|value| !value.is_empty());
+    let variable = |name: &str| trimmed(&std::env::var(name).ok()?);
     let read = |path: &Path| fs::read_to_string(path);
     let credentials = credentials::find(variable, read, settings.cloud_credentials)?;
-    let mut builder = AmazonS3Builder::from_env();
+    let mut builder = AmazonS3Builder::new();
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    for name in names.filter(|name| name.starts_with("AWS_")) {
+        if let (Ok(key), Some(value)) = (name.to_ascii_lowercase().parse(), variable(&name)) {
+            builder = builder.with_config(key, value);
+        }
+    }
     if let Credentials::File { key_id, secret_key, token } = &credentials {
         builder = builder.with_access_key_id(key_id).with_secret_access_key(secret_key);
         builder = token.iter().fold(builder, AmazonS3Builder::with_token);
     }
-    if !settings.endpoint.is_empty() {
-        builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, &settings.endpoint);
+    if let Some(endpoint) = trimmed(&settings.endpoint) {
+        builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
     }
-    if !settings.region.is_empty() {
-        builder = builder.with_region(&settings.region);
+    if let Some(region) = trimmed(&settings.region) {
+        builder = builder.with_region(region);
     }
     let endpoint = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
     let endpoint = endpoint.iter().find_map(|key| builder.get_config_value(key));
@@ -287,8 +295,7 @@ fn connect(bucket: &str, settings: &BucketSettings) -> Result<AmazonS3Builder, S
         .with_no_system_certificates(is_plain && credentials != Credentials::WebIdentity)
         .with_timeout_disabled()
         .with_read_timeout(ANSWER_TIMEOUT);
-    let ca_file = Some(settings.ca_file.clone()).filter(|path| !path.is_empty());
-    if let Some(path) = ca_file.or_else(|| variable("AWS_CA_BUNDLE")) {
+    if let Some(path) = trimmed(&settings.ca_file).or_else(|| variable("AWS_CA_BUNDLE")) {
         let text = fs::read(&path).map_err(|error| format!("cannot read {path}: {error}"))?;
         let authorities = Certificate::from_pem_bundle(&text);
         let authorities = authorities.map_err(|error| format!("{path}: {}", reason(&error)))?;
