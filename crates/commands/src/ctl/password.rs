@@ -6,7 +6,7 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use super::Failure;
 
-/// Prints a prompt and reads a line. If standard input is no terminal, it is read as it is.
+/// Prints a prompt and reads a line. As in etcdctl, white space around the password does not count.
 ///
 /// # Errors
 /// There is nothing to read.
@@ -29,7 +29,7 @@ pub(super) fn ask(prompt: &str) -> Result<String, Failure> {
     }
     match read.map_err(failed)? {
         0 => Err(failed("EOF")),
-        _ => Ok(line.trim_end_matches(['\r', '\n']).to_owned()),
+        _ => Ok(line.trim().to_owned()),
     }
 }
 

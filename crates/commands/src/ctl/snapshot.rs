@@ -107,7 +107,13 @@ pub(crate) async fn save(client: &Client, part: &Path, path: &Path) -> Result<St
     }
     // Without this, the new name may be lost in a power cut.
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let synced = File::open(directory.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all());
+    let synced = match File::open(directory.unwrap_or(Path::new("."))) {
+        // A directory that cannot be listed cannot be opened, so its whole file system is synced.
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+            File::open(path).and_then(|file| Ok(rustix::fs::syncfs(file)?))
+        }
+        directory => directory.and_then(|directory| directory.sync_all()),
+    };
     synced
         .map_err(|error| format!("could not fsync the directory of {}: {error}", path.display()))?;
     Ok(version)
