@@ -14,12 +14,13 @@ use crate::net::direct::NOT_PROTOBUF;
 
 /// Every service of this server, to tell an unknown method from an unknown service. Keep it in step
 /// with `services::for_clients`.
-pub(super) const SERVICES: [&str; 8] = [
+pub(super) const SERVICES: [&str; 9] = [
     "etcdserverpb.KV",
     "etcdserverpb.Watch",
     "etcdserverpb.Lease",
     "etcdserverpb.Cluster",
     "etcdserverpb.Maintenance",
+    "etcdserverpb.Auth",
     "v3lockpb.Lock",
     "v3electionpb.Election",
     "grpc.health.v1.Health",

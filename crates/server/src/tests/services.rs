@@ -267,6 +267,8 @@ async fn the_transport_speaks_like_grpc_go() {
     let unknown = call("/etcdserverpb.KV/Frob", Bytes::new()).await;
     assert_eq!(unknown.code(), Code::Unimplemented);
     assert_eq!(unknown.message(), "unknown method Frob for service etcdserverpb.KV");
+    let unknown = call("/etcdserverpb.Auth/Frob", Bytes::new()).await;
+    assert_eq!(unknown.message(), "unknown method Frob for service etcdserverpb.Auth");
     let unknown = call("/etcdserverpb.Nothing/Frob", Bytes::new()).await;
     assert_eq!(unknown.code(), Code::Unimplemented);
     assert_eq!(unknown.message(), "unknown service etcdserverpb.Nothing");
