@@ -10,9 +10,9 @@ require (
 	github.com/antlr4-go/antlr/v4 v4.13.1 // indirect
 	github.com/beorn7/perks v1.0.1 // indirect
 	github.com/blang/semver/v4 v4.0.0 // indirect
-	github.com/cenkalti/backoff/v5 v5.0.3 // indirect
+	github.com/cenkalti/backoff/v7 v7.0.3 // indirect
 	github.com/cespare/xxhash/v2 v2.3.0 // indirect
-	github.com/coreos/go-oidc/v3 v3.21.0 // indirect
+	github.com/coreos/go-oidc/v3 v3.22.0 // indirect
 	github.com/coreos/go-semver v0.3.1 // indirect
 	github.com/coreos/go-systemd/v22 v22.7.0 // indirect
 	github.com/cyphar/filepath-securejoin v0.7.0 // indirect
@@ -38,7 +38,7 @@ require (
 	github.com/gorilla/websocket v1.5.4-0.20250319132907-e064f32e3674 // indirect
 	github.com/grpc-ecosystem/go-grpc-middleware/providers/prometheus v1.1.0 // indirect
 	github.com/grpc-ecosystem/go-grpc-middleware/v2 v2.3.3 // indirect
-	github.com/grpc-ecosystem/grpc-gateway/v2 v2.29.0 // indirect
+	github.com/grpc-ecosystem/grpc-gateway/v2 v2.34.0 // indirect
 	github.com/inconshreveable/mousetrap v1.1.0 // indirect
 	github.com/kylelemons/godebug v1.1.0 // indirect
 	github.com/moby/spdystream v0.5.1 // indirect
@@ -61,67 +61,67 @@ require (
 	go.etcd.io/etcd/api/v3 v3.7.3 // indirect
 	go.etcd.io/etcd/client/pkg/v3 v3.7.3 // indirect
 	go.etcd.io/etcd/client/v3 v3.7.3 // indirect
-	go.opentelemetry.io/auto/sdk v1.2.1 // indirect
-	go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc v0.72.0 // indirect
-	go.opentelemetry.io/contrib/instrumentation/net/http/otelhttp v0.72.0 // indirect
-	go.opentelemetry.io/otel v1.47.0 // indirect
-	go.opentelemetry.io/otel/exporters/otlp/otlptrace v1.47.0 // indirect
-	go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracegrpc v1.45.0 // indirect
-	go.opentelemetry.io/otel/log v1.47.0 // indirect
-	go.opentelemetry.io/otel/metric v1.47.0 // indirect
-	go.opentelemetry.io/otel/sdk v1.47.0 // indirect
-	go.opentelemetry.io/otel/trace v1.47.0 // indirect
+	go.opentelemetry.io/auto/sdk v1.2.2 // indirect
+	go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc v0.73.0 // indirect
+	go.opentelemetry.io/contrib/instrumentation/net/http/otelhttp v0.73.0 // indirect
+	go.opentelemetry.io/otel v1.48.0 // indirect
+	go.opentelemetry.io/otel/exporters/otlp/otlptrace v1.48.0 // indirect
+	go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracegrpc v1.48.0 // indirect
+	go.opentelemetry.io/otel/log v1.48.0 // indirect
+	go.opentelemetry.io/otel/metric v1.48.0 // indirect
+	go.opentelemetry.io/otel/sdk v1.48.0 // indirect
+	go.opentelemetry.io/otel/trace v1.48.0 // indirect
 	go.opentelemetry.io/proto/otlp v1.11.0 // indirect
 	go.uber.org/multierr v1.11.0 // indirect
 	go.uber.org/zap v1.27.1 // indirect
 	go.yaml.in/yaml/v2 v2.4.4 // indirect
-	go.yaml.in/yaml/v3 v3.0.5 // indirect
-	golang.org/x/crypto v0.58.0 // indirect
-	golang.org/x/exp v0.0.0-20260908205506-85c1c2202aba // indirect
-	golang.org/x/net v0.62.0 // indirect
+	go.yaml.in/yaml/v3 v3.0.6 // indirect
+	golang.org/x/crypto v0.59.0 // indirect
+	golang.org/x/exp v0.0.0-20261113113407-e3970619a1a4 // indirect
+	golang.org/x/net v0.63.0 // indirect
 	golang.org/x/oauth2 v0.37.0 // indirect
-	golang.org/x/sync v0.24.0 // indirect
-	golang.org/x/sys v0.49.0 // indirect
-	golang.org/x/term v0.47.0 // indirect
-	golang.org/x/text v0.43.0 // indirect
+	golang.org/x/sync v0.25.0 // indirect
+	golang.org/x/sys v0.50.0 // indirect
+	golang.org/x/term v0.48.0 // indirect
+	golang.org/x/text v0.44.0 // indirect
 	golang.org/x/time v0.16.0 // indirect
-	golang.org/x/tools v0.51.0 // indirect
-	google.golang.org/genproto/googleapis/api v0.0.0-20260817212433-ac3dfec99bb1 // indirect
-	google.golang.org/genproto/googleapis/rpc v0.0.0-20260928230214-8a89bd6388cc // indirect
+	golang.org/x/tools v0.53.0 // indirect
+	google.golang.org/genproto/googleapis/api v0.0.0-20261202194610-22e8acf14972 // indirect
+	google.golang.org/genproto/googleapis/rpc v0.0.0-20261202194610-22e8acf14972 // indirect
 	google.golang.org/grpc v1.85.0 // indirect
 	google.golang.org/protobuf v1.36.12 // indirect
 	gopkg.in/evanphx/json-patch.v4 v4.13.0 // indirect
 	gopkg.in/inf.v0 v0.9.1 // indirect
 	gopkg.in/natefinch/lumberjack.v2 v2.2.1 // indirect
-	k8s.io/api v0.38.0-rc.0 // indirect
-	k8s.io/apiextensions-api v0.38.0-rc.0 // indirect
+	k8s.io/api v0.38.0 // indirect
+	k8s.io/apiextensions-api v0.38.0 // indirect
 	k8s.io/apiextensions-apiserver v0.0.0 // indirect
-	k8s.io/apimachinery v0.38.0-rc.0 // indirect
-	k8s.io/apiserver v0.38.0-rc.0 // indirect
-	k8s.io/client-go v0.38.0-rc.0 // indirect
-	k8s.io/cloud-provider v0.38.0-rc.0 // indirect
+	k8s.io/apimachinery v0.38.0 // indirect
+	k8s.io/apiserver v0.38.0 // indirect
+	k8s.io/client-go v0.38.0 // indirect
+	k8s.io/cloud-provider v0.38.0 // indirect
 	k8s.io/cluster-bootstrap v0.0.0 // indirect
-	k8s.io/component-base v0.38.0-rc.0 // indirect
-	k8s.io/component-helpers v0.38.0-rc.0 // indirect
-	k8s.io/controller-manager v0.38.0-rc.0 // indirect
+	k8s.io/component-base v0.38.0 // indirect
+	k8s.io/component-helpers v0.38.0 // indirect
+	k8s.io/controller-manager v0.38.0 // indirect
 	k8s.io/csi-translation-lib v0.0.0 // indirect
-	k8s.io/dynamic-resource-allocation v0.38.0-rc.0 // indirect
+	k8s.io/dynamic-resource-allocation v0.38.0 // indirect
 	k8s.io/endpointslice v0.0.0 // indirect
 	k8s.io/externaljwt v0.0.0 // indirect
 	k8s.io/klog/v2 v2.140.0 // indirect
-	k8s.io/kms v0.38.0-rc.0 // indirect
+	k8s.io/kms v0.38.0 // indirect
 	k8s.io/kube-aggregator v0.0.0 // indirect
 	k8s.io/kube-controller-manager v0.0.0 // indirect
 	k8s.io/kube-openapi v0.0.0-20261014044854-ca3452a79603 // indirect
 	k8s.io/kube-proxy v0.0.0 // indirect
 	k8s.io/kube-scheduler v0.0.0 // indirect
 	k8s.io/kubectl v0.0.0 // indirect
-	k8s.io/kubelet v0.38.0-rc.0 // indirect
-	k8s.io/kubernetes v1.38.0-rc.0 // indirect
-	k8s.io/metrics v0.38.0-rc.0 // indirect
+	k8s.io/kubelet v0.38.0 // indirect
+	k8s.io/kubernetes v1.38.0 // indirect
+	k8s.io/metrics v0.38.0 // indirect
 	k8s.io/mount-utils v0.0.0 // indirect
 	k8s.io/pod-security-admission v0.0.0 // indirect
-	k8s.io/streaming v0.38.0-rc.0 // indirect
+	k8s.io/streaming v0.38.0 // indirect
 	k8s.io/utils v0.0.0-20260626114624-be93311217bd // indirect
 	sigs.k8s.io/apiserver-network-proxy/konnectivity-client v0.37.1 // indirect
 	sigs.k8s.io/json v0.0.0-20250730193827-2d320260d730 // indirect
@@ -133,39 +133,39 @@ require (
 tool k8s.io/kubernetes/cmd/kube-apiserver
 
 replace (
-	k8s.io/api => k8s.io/api v0.38.0-rc.0
-	k8s.io/apiextensions-api => k8s.io/apiextensions-api v0.38.0-rc.0
-	k8s.io/apiextensions-apiserver => k8s.io/apiextensions-apiserver v0.38.0-rc.0
-	k8s.io/apimachinery => k8s.io/apimachinery v0.38.0-rc.0
-	k8s.io/apiserver => k8s.io/apiserver v0.38.0-rc.0
-	k8s.io/cli-runtime => k8s.io/cli-runtime v0.38.0-rc.0
-	k8s.io/client-go => k8s.io/client-go v0.38.0-rc.0
-	k8s.io/cloud-provider => k8s.io/cloud-provider v0.38.0-rc.0
-	k8s.io/cluster-bootstrap => k8s.io/cluster-bootstrap v0.38.0-rc.0
-	k8s.io/code-generator => k8s.io/code-generator v0.38.0-rc.0
-	k8s.io/component-base => k8s.io/component-base v0.38.0-rc.0
-	k8s.io/component-helpers => k8s.io/component-helpers v0.38.0-rc.0
-	k8s.io/controller-manager => k8s.io/controller-manager v0.38.0-rc.0
-	k8s.io/cri-api => k8s.io/cri-api v0.38.0-rc.0
-	k8s.io/cri-client => k8s.io/cri-client v0.38.0-rc.0
-	k8s.io/cri-streaming => k8s.io/cri-streaming v0.38.0-rc.0
-	k8s.io/csi-translation-lib => k8s.io/csi-translation-lib v0.38.0-rc.0
-	k8s.io/dynamic-resource-allocation => k8s.io/dynamic-resource-allocation v0.38.0-rc.0
-	k8s.io/endpointslice => k8s.io/endpointslice v0.38.0-rc.0
-	k8s.io/externaljwt => k8s.io/externaljwt v0.38.0-rc.0
-	k8s.io/kms => k8s.io/kms v0.38.0-rc.0
-	k8s.io/ktesting => k8s.io/ktesting v0.38.0-rc.0
-	k8s.io/kube-aggregator => k8s.io/kube-aggregator v0.38.0-rc.0
-	k8s.io/kube-controller-manager => k8s.io/kube-controller-manager v0.38.0-rc.0
-	k8s.io/kube-proxy => k8s.io/kube-proxy v0.38.0-rc.0
-	k8s.io/kube-scheduler => k8s.io/kube-scheduler v0.38.0-rc.0
-	k8s.io/kubectl => k8s.io/kubectl v0.38.0-rc.0
-	k8s.io/kubelet => k8s.io/kubelet v0.38.0-rc.0
-	k8s.io/metrics => k8s.io/metrics v0.38.0-rc.0
-	k8s.io/mount-utils => k8s.io/mount-utils v0.38.0-rc.0
-	k8s.io/pod-security-admission => k8s.io/pod-security-admission v0.38.0-rc.0
-	k8s.io/sample-apiserver => k8s.io/sample-apiserver v0.38.0-rc.0
-	k8s.io/sample-cli-plugin => k8s.io/sample-cli-plugin v0.38.0-rc.0
-	k8s.io/sample-controller => k8s.io/sample-controller v0.38.0-rc.0
-	k8s.io/streaming => k8s.io/streaming v0.38.0-rc.0
+	k8s.io/api => k8s.io/api v0.38.0
+	k8s.io/apiextensions-api => k8s.io/apiextensions-api v0.38.0
+	k8s.io/apiextensions-apiserver => k8s.io/apiextensions-apiserver v0.38.0
+	k8s.io/apimachinery => k8s.io/apimachinery v0.38.0
+	k8s.io/apiserver => k8s.io/apiserver v0.38.0
+	k8s.io/cli-runtime => k8s.io/cli-runtime v0.38.0
+	k8s.io/client-go => k8s.io/client-go v0.38.0
+	k8s.io/cloud-provider => k8s.io/cloud-provider v0.38.0
+	k8s.io/cluster-bootstrap => k8s.io/cluster-bootstrap v0.38.0
+	k8s.io/code-generator => k8s.io/code-generator v0.38.0
+	k8s.io/component-base => k8s.io/component-base v0.38.0
+	k8s.io/component-helpers => k8s.io/component-helpers v0.38.0
+	k8s.io/controller-manager => k8s.io/controller-manager v0.38.0
+	k8s.io/cri-api => k8s.io/cri-api v0.38.0
+	k8s.io/cri-client => k8s.io/cri-client v0.38.0
+	k8s.io/cri-streaming => k8s.io/cri-streaming v0.38.0
+	k8s.io/csi-translation-lib => k8s.io/csi-translation-lib v0.38.0
+	k8s.io/dynamic-resource-allocation => k8s.io/dynamic-resource-allocation v0.38.0
+	k8s.io/endpointslice => k8s.io/endpointslice v0.38.0
+	k8s.io/externaljwt => k8s.io/externaljwt v0.38.0
+	k8s.io/kms => k8s.io/kms v0.38.0
+	k8s.io/ktesting => k8s.io/ktesting v0.38.0
+	k8s.io/kube-aggregator => k8s.io/kube-aggregator v0.38.0
+	k8s.io/kube-controller-manager => k8s.io/kube-controller-manager v0.38.0
+	k8s.io/kube-proxy => k8s.io/kube-proxy v0.38.0
+	k8s.io/kube-scheduler => k8s.io/kube-scheduler v0.38.0
+	k8s.io/kubectl => k8s.io/kubectl v0.38.0
+	k8s.io/kubelet => k8s.io/kubelet v0.38.0
+	k8s.io/metrics => k8s.io/metrics v0.38.0
+	k8s.io/mount-utils => k8s.io/mount-utils v0.38.0
+	k8s.io/pod-security-admission => k8s.io/pod-security-admission v0.38.0
+	k8s.io/sample-apiserver => k8s.io/sample-apiserver v0.38.0
+	k8s.io/sample-cli-plugin => k8s.io/sample-cli-plugin v0.38.0
+	k8s.io/sample-controller => k8s.io/sample-controller v0.38.0
+	k8s.io/streaming => k8s.io/streaming v0.38.0
 )
