@@ -2,15 +2,16 @@
 //! prints, and the hash of the key space. Only reads.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kelson_storage::Access;
 use kelson_storage::hooks::{Timeout, append_row, is_hashed, parse_revision, parse_row};
 use kelson_storage::{HashKv, LogId, RevisionKey, Row};
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::flock;
 use sha2::Digest as _;
 
 use super::EtcdFileError;
@@ -162,14 +163,18 @@ impl Database {
     /// # Errors
     /// As above; `InUse` if another process is running on it.
     pub fn open_locked(path: &Path) -> Result<Self, EtcdFileError> {
-        // Nothing is written. But on NFS, only a file that is open for writing can be locked.
-        let file = OpenOptions::new().read(true).write(true).open(path);
+        Self::open_locked_for(path, Access::Write)
+    }
+
+    /// As [`Self::open_locked`]. Nothing is written with either access, but readers share their lock.
+    pub(crate) fn open_locked_for(path: &Path, access: Access) -> Result<Self, EtcdFileError> {
+        let file = access.open(path);
         let file = file.map_err(|error| EtcdFileError::io("open", path, error))?;
         // Nothing is read before the file is locked, because each commit of etcd moves the root and
         // lets etcd write to the old pages.
         let mut timeout = Timeout::new(LOCK_WAIT_MAX, LOCK_RETRY);
         loop {
-            match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            match flock(&file, access.lock()) {
                 Ok(()) => return Self::read(path, file),
                 Err(rustix::io::Errno::WOULDBLOCK) if !timeout.is_over() => {
                     std::thread::sleep(LOCK_RETRY);
@@ -438,7 +443,7 @@ mod tests {
         // Pages that a running etcd is writing may look like damage.
         std::fs::write(&path, "half a page").expect("writes");
         let etcd = File::open(&path).expect("opens");
-        flock(&etcd, FlockOperation::NonBlockingLockExclusive).expect("nobody else uses it");
+        flock(&etcd, Access::Write.lock()).expect("nobody else uses it");
         let refused = Database::open_locked(&path).expect_err("etcd uses it");
         assert!(matches!(refused, EtcdFileError::InUse { .. }), "{refused}");
     }

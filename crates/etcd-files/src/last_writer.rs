@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use kelson_storage::hooks::{RECORD_FILE, has_etcd_log, has_placeholder, is_there, refuse_etcd};
-use kelson_storage::{DataDir, OpenError};
+use kelson_storage::{Access, DataDir, OpenError};
 
 /// Each record that Kelson writes to etcd's log begins with this field, which etcd ignores.
 pub(crate) const KELSON_FIELD: [u8; 3] = [0xc0, 0x3e, 0x01];
@@ -66,16 +66,26 @@ impl WindowRecord {
     }
 }
 
-/// Locks the directory of a stopped member for a tool.
+/// Locks the directory of a stopped member for a tool that writes to it.
 ///
 /// # Errors
 /// It has no member, is in use, or etcd has run there since Kelson has.
 pub fn open_member(data_dir: &Path) -> Result<DataDir, OpenError> {
+    let dir = inspect_member(data_dir, Access::Write)?;
+    dir.claim()?;
+    Ok(dir)
+}
+
+/// As [`open_member`], but changes nothing.
+///
+/// # Errors
+/// As for [`open_member`].
+pub fn inspect_member(data_dir: &Path, access: Access) -> Result<DataDir, OpenError> {
     let member_dir = data_dir.join("member");
     if !has_current_member(&member_dir)? {
         refuse_etcd(&member_dir)?;
     }
-    DataDir::lock_existing(data_dir)
+    DataDir::inspect(data_dir, access)
 }
 
 /// Whether Kelson has a member here, and etcd's log does not show that etcd has run since. A start asks

@@ -70,7 +70,7 @@ pub use export::{EXPORT_PART_DIR, EtcdVersion, NewClusterSpec, export};
 pub use fuzz::{fuzz_bolt, fuzz_wal, restore as fuzz_restore};
 pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};
 pub use import::{ImportError, ImportPlan, import, import_restored, receive_database};
-pub use last_writer::open_member;
+pub use last_writer::{inspect_member, open_member};
 pub use metadata::{DatabaseMetadata, parse_member};
 pub use notes::Note;
 pub use outside_log::OutsideLog;

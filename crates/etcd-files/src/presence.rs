@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use kelson_storage::hooks::{
     KELSON_LOG_DIR, RECORD_FILE, has_etcd_log, has_etcd_snap, has_placeholder, is_there, names,
 };
-use kelson_storage::{OpenError, Owner};
+use kelson_storage::{Access, OpenError, Owner};
 
 use super::database::{Database, has_digest};
 use super::outside_log::OutsideLog;
@@ -39,6 +39,7 @@ impl EtcdFiles {
         data_dir: &Path,
         outside: Option<&OutsideLog>,
         owner: &Owner,
+        access: Access,
     ) -> Result<Self, OpenError> {
         let member = data_dir.join("member");
         let has_own_log = has_etcd_log(&member.join("wal"))?;
@@ -59,7 +60,7 @@ impl EtcdFiles {
             return Ok(Self::None);
         }
         // The lock comes first, so that no etcd writes to its log meanwhile.
-        let database = match Database::open_locked(&path) {
+        let database = match Database::open_locked_for(&path, access) {
             Ok(database) => Ok(database),
             Err(error) => Err(error.proves_damage()?),
         };
@@ -85,7 +86,7 @@ impl EtcdFiles {
                 return Ok(Self::Newest);
             }
         }
-        let files = WindowFiles::read(&member, record, log_dir, database)?;
+        let files = WindowFiles::read(&member, record, log_dir, database, access)?;
         Ok(if files.has_other_database() { Self::Stray(path) } else { Self::Window(files.into()) })
     }
 }

@@ -27,17 +27,19 @@ mod transfer;
 mod wal;
 
 pub use backend::addresses::Addresses;
-pub use backend::dir::{DataDir, Identity, Owner, is_foreign, log_dir};
+pub use backend::dir::{DataDir, Identity, Owner, is_foreign, lock_unread, log_dir};
 pub use backend::disk_space::{DiskSpace, volume_bytes};
 pub use backend::exchange::{check_movable, place_member};
 pub use backend::marks::Fence;
 pub use backend::persist::on_damage;
 pub use backend::pin::with_real_paths;
-pub use backend::recover::{Checkpoint, is_reading_abandoned};
+pub use backend::readable::readable_view;
+pub use backend::recover::Checkpoint;
 pub use backend::rewrite::DefragmentError;
 pub use backend::salvage::{Salvaged, salvage_state};
+pub use base::access::Access;
 pub use base::blocking::blocking;
-pub use base::error::OpenError;
+pub use base::error::{OpenError, is_bad_block};
 pub use base::failpoint;
 pub use base::handle::open_value_files_max;
 pub use base::options::Options;
@@ -76,7 +78,7 @@ pub fn fuzz_row(data: &[u8]) {
     backend::keys::fuzz(data);
 }
 
-/// Fuzz target: decodes arbitrary bytes as a pointer and as a value file.
+/// Fuzz target: decodes arbitrary bytes as a pointer, a value file and sled's files.
 #[doc(hidden)]
 pub fn fuzz_values(data: &[u8]) {
     backend::values::fuzz(data);

@@ -1,10 +1,12 @@
 //! Access to the state of a stopped member, for tools.
 //!
-//! `open_stopped` opens the state as a start does, but without the log.
+//! `open_stopped` opens the state as a start does, but without the log. If the directory was locked for
+//! reading, no file changes.
 
 use std::path::Path;
 
 use crate::backend::dir::DataDir;
+use crate::base::access::Access;
 use crate::base::error::{ASK_CHECK, OpenError};
 use crate::base::options::Options;
 use crate::base::types::{Fatal, LogId};
@@ -43,6 +45,13 @@ impl StoppedMember {
     }
 }
 
+impl StoppedMember {
+    /// The store, for a tool that applies log entries to it.
+    pub fn store(&mut self) -> &mut Store {
+        self.store.as_mut().expect("only the drop takes the store")
+    }
+}
+
 impl Drop for StoppedMember {
     fn drop(&mut self) {
         if let Some(store) = self.store.take() {
@@ -67,8 +76,9 @@ pub fn open_stopped(dir: DataDir) -> Result<StoppedMember, OpenError> {
             return Err(OpenError::Damaged { path: dir.state_dir(), reason, advice: ASK_CHECK });
         }
     };
+    let user = if dir.access() == Access::Read { Use::Reader } else { Use::Tool };
     let (durable, publisher) = DurableIndex::manual(u64::MAX);
-    let (store, reader) = state.start_for(Use::Tool, durable)?;
+    let (store, reader) = state.start_for(user, durable)?;
     Ok(StoppedMember { reader, store: Some(store), data_dir: dir, _log: publisher })
 }
 

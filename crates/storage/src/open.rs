@@ -60,8 +60,7 @@ pub enum FoundState {
 }
 
 impl FoundState {
-    /// Reads the state in the directory `member`, which takes seconds per million keys. Files change only as
-    /// sled changes them when it opens a database.
+    /// Reads the state in the directory `member`, which takes seconds per million keys. No file changes.
     ///
     /// # Errors
     /// Its contents are unknown: a file cannot be read, or a newer version has written it.
@@ -171,11 +170,14 @@ impl SoundState {
         durable: DurableIndex,
     ) -> Result<(Store, Reader), OpenError> {
         let (state_dir, options, mut recovered) = *self.opened.take().expect("it starts once");
-        // A process may have ended after it renamed `CURRENT` but before it synced the directory. A power
-        // cut could then bring back the old `CURRENT`, after the log was purged because of the new one.
-        sync_dir(&state_dir.path)?;
-        sync_dir(state_dir.path.parent().unwrap_or(Path::new(".")))?;
-        remove_superseded(&state_dir, &recovered.dir);
+        if user != Use::Reader {
+            // A process may have ended after it renamed `CURRENT` but before it synced the directory. A power
+            // cut could then bring back the old `CURRENT`, after the log was purged because of the new one.
+            sync_dir(&state_dir.path)?;
+            sync_dir(state_dir.path.parent().unwrap_or(Path::new(".")))?;
+            remove_superseded(&state_dir, &recovered.dir);
+            recovered = recovered.into_writable(&state_dir)?;
+        }
         let unwritten =
             |error| OpenError::io("write", &state_dir.path, std::io::Error::other(error));
         recovered.drop_unfinished_entry().map_err(unwritten)?;
@@ -187,7 +189,7 @@ impl SoundState {
             checkpoint_bytes: options.checkpoint_bytes.min(volume_part),
             checkpoint_interval: options.checkpoint_interval,
             written_bytes: options.written_bytes,
-            state_dir: Some(state_dir.clone()),
+            state_dir: (user != Use::Reader).then(|| state_dir.clone()),
             synchronous: options.synchronous,
         };
         let loaded = recovered.loader.finish(recovered.tables);
@@ -214,8 +216,10 @@ impl Drop for SoundState {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Use {
     Member,
-    /// A tool converts nothing.
+    /// A tool that writes. It does not convert an older format.
     Tool,
+    /// A tool that only reads. Each change of the store stays in memory.
+    Reader,
 }
 
 #[cfg(test)]

@@ -95,7 +95,7 @@ fn a_member_alone_is_exported_as_it_is() {
         etcdctl(&cluster.endpoint(0), &["put", "late", &round.to_string()]);
         cluster.kill(0);
         let asked = kelson(["hashkv", "--data-dir", &from]);
-        is_behind = asked.err.contains("applying log entries");
+        is_behind = asked.err.contains("log entries applied in memory");
         assert!(asked.out.contains(&format!(", {}, ", at + round + 1)), "{asked:?}");
         if is_behind {
             let early = format!("{to}.early");

@@ -1,5 +1,6 @@
 //! Takes real directories, harms one or two files, and starts on them with any flag, also killed on the way.
 //! Then each acknowledged key is served; or the start has deleted nothing, and its advice leads back to service.
+//! Its peers may stall or restart meanwhile. Other seeds start empty members beside a restored one.
 //! KELSON_STARTS_SEED runs one seed alone.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,10 +10,14 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use kelson_api::etcdserverpb::kv_client::KvClient;
+use kelson_api::peer::DescribeRequest;
+use kelson_api::peer::peer_client::PeerClient;
 use kelson_testkit::cluster::Cluster;
 use kelson_testkit::{eventually, retry};
 use kelson_tests::binaries::{etcd_binary, kelson_binary};
-use kelson_tests::tools::{copy_dir, env_number, files_below, kelson, last_purged, try_etcdctl};
+use kelson_tests::tools::{
+    copy_dir, env_number, files_below, kelson, last_purged, restore_member, try_etcdctl,
+};
 use kelson_tests::{request, run};
 
 const FLAGS: [&str; 5] = [
@@ -177,10 +182,21 @@ impl Scene {
         let harmed = self.harm(&mut random);
         let flag = random.choice(FLAGS).expect("there are flags");
         let before = self.data_files();
+        let mut of_peers = Rng::with_seed(!seed);
         for _ in 0..random.usize(..3) {
+            let peer = of_peers.choice(1..self.cluster.members.len());
+            peer.inspect(|peer| self.cluster.pause(*peer));
             self.cluster.spawn_with(0, &[flag.to_owned()]);
             std::thread::sleep(Duration::from_millis(random.u64(..400)));
             self.cluster.kill(0);
+            let Some(peer) = peer else { continue };
+            self.cluster.resume(peer);
+            let restarts = of_peers.bool();
+            self.story.push(format!("member {peer} has stalled; restarts: {restarts}"));
+            if restarts {
+                self.cluster.kill(peer);
+                self.cluster.spawn(peer);
+            }
         }
         let mut outcome = self.start(flag);
         for round in 0.. {
@@ -410,6 +426,57 @@ fn play(history: History, seeds: u64) {
     }
 }
 
+/// One of three members is restored, and answers the two empty ones. Then it stalls or restarts before any
+/// election, and the empty members may restart. They must not form a cluster without its data.
+fn beside_a_restored_member(seeds: u64) {
+    let source = Scene::after(History::New);
+    let chosen = env_number("KELSON_STARTS_SEED").map_or(0..seeds, |seed: u64| seed..seed + 1);
+    for seed in chosen {
+        let mut random = Rng::with_seed(seed);
+        let mut cluster = Cluster::reserved(&kelson_binary(), 3);
+        restore_member(&kelson_binary(), &source.cluster.dir().join("backup.db"), &cluster, 0, &[]);
+        let list = format!("--initial-cluster={}", cluster.initial_cluster());
+        let flags = [list, format!("--auto-heal={}", seed % 2 == 0)];
+        cluster.spawn_with(0, &flags);
+        let describe = async || {
+            let mut client = PeerClient::connect(cluster.peer_url(0)).await.ok()?;
+            client.describe(DescribeRequest {}).await.ok().map(tonic::Response::into_inner)
+        };
+        eventually("the restored member answers", || {
+            run(describe()).is_some_and(|it| !it.is_behind)
+        });
+        for empty in [1, 2] {
+            cluster.spawn_with(empty, &flags);
+            let identity = cluster.data_dir(empty).join("member/identity");
+            let until = Instant::now() + PATIENCE;
+            while !fs::read_to_string(&identity).is_ok_and(|text| text.contains("cluster")) {
+                assert!(Instant::now() < until, "seed {seed}: {}", cluster.log_tail(empty));
+                std::thread::sleep(Duration::from_micros(200));
+            }
+            cluster.pause(empty);
+        }
+        cluster.pause(0);
+        for empty in [1, 2] {
+            cluster.resume(empty);
+            if random.u8(..3) == 0 {
+                cluster.kill(empty);
+                cluster.spawn_with(empty, &flags);
+            }
+        }
+        std::thread::sleep(Duration::from_millis(random.u64(3000..4500)));
+        cluster.resume(0);
+        if random.bool() {
+            cluster.kill(0);
+            cluster.spawn_with(0, &flags);
+        }
+        for member in [1, 2, 0] {
+            let words = ["get", "key/", "--prefix", "--keys-only"];
+            let keys = retry(|| try_etcdctl(&cluster.endpoint(member), &words).result());
+            assert_eq!(keys.split_whitespace().count(), source.acknowledged.len(), "seed {seed}");
+        }
+    }
+}
+
 macro_rules! each_history {
     ($seeds:expr) => {
         each_history!($seeds; new New, grown Grown, forced Forced, in_window InWindow,
@@ -425,8 +492,18 @@ macro_rules! each_history {
 
 mod slow {
     each_history!(14);
+
+    #[test]
+    fn beside_a_restored_member() {
+        super::beside_a_restored_member(2);
+    }
 }
 
 mod nightly {
     each_history!(203);
+
+    #[test]
+    fn beside_a_restored_member() {
+        super::beside_a_restored_member(20);
+    }
 }

@@ -15,10 +15,12 @@ mod slow {
     mod failover;
     mod huge_revisions;
     mod plain_http;
+    mod read_only;
     mod recover;
     mod repair;
     mod repeats;
     pub(crate) mod restores;
+    mod skip_damaged;
     mod space;
     pub(crate) mod timelines;
     mod undelete;

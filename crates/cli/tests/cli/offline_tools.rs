@@ -52,7 +52,7 @@ fn a_killed_voter_is_exported_with_a_warning() {
     let words = ["export", "--data-dir", &from, "--to", &target, "--name=m1", &urls];
     let (code, said) = run(&[&words[..], &["--initial-cluster", &list]].concat());
     assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("applying log entries 2 to 2"), "{said}");
+    assert!(said.contains("log entries applied in memory: 1"), "{said}");
     assert!(said.contains("may lack acknowledged writes"), "{said}");
     assert!(to.join("member/snap/db").exists());
 }

@@ -93,6 +93,12 @@ impl<'a> Invocation<'a> {
     }
 }
 
+impl From<String> for Failure {
+    fn from(text: String) -> Self {
+        Failure::error(text)
+    }
+}
+
 impl From<CallError> for Failure {
     fn from(error: CallError) -> Self {
         Failure::error(&error).of_kind(FailureKind::of(&error))

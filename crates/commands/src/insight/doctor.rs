@@ -11,7 +11,7 @@ use super::opinions::{self, Kind, Opinions, Silence};
 use super::{print, text, wants_json};
 use crate::ctl::settings::Settings;
 use crate::ctl::{Failure, FailureKind};
-use crate::tools::{out, refuse_root_for_others, report_io};
+use crate::tools::{out, report_io};
 
 pub(super) const NO_REPORT: &str = "no-report";
 
@@ -49,7 +49,6 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
         }
     }
     if !dir.is_empty() {
-        refuse_root_for_others(Path::new(dir), "member/identity").map_err(Failure::error)?;
         let checked = report_io(|| kelson_member::check(Path::new(dir))).map_err(Failure::error)?;
         let title = format!("The files in {dir} have a problem");
         let fix = "Delete nothing, and follow the advice above. A start of the member decides in the same way.";

@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 
 use super::{print, text, wants_json};
 use crate::ctl::Failure;
-use crate::tools::{human, open_complete, out, refuse_root_for_others, report_io};
+use crate::tools::{human, out, read_member, report_io};
 use crate::{backup, sources};
 
 pub(super) fn inspect(matches: &ArgMatches, runtime: &Runtime) -> Result<(), Failure> {
@@ -63,9 +63,7 @@ fn read(matches: &ArgMatches, runtime: &Runtime) -> Result<Usage, Box<dyn Error>
     if !path.join("member/identity").try_exists()? || kelson_etcd_files::is_etcd_dir(path) {
         return count(&Database::open(&path.join("member/snap/db"))?);
     }
-    refuse_root_for_others(path, "member/identity")?;
-    let (_copy, stopped) =
-        open_complete(path, &std::env::temp_dir()).map_err(|error| error.text)?;
+    let (stopped, _) = read_member(path).map_err(|error| error.text)?;
     Ok(stopped.reader.usage())
 }
 

@@ -66,9 +66,9 @@ fn recover(flags: Flags<'_>) -> Result<(), Failure> {
         other => return Err(Failure::error(format!("--write-out={other}: it is simple or json"))),
     };
     let dirs = flags.texts("data-dir");
-    for dir in &dirs {
-        crate::tools::refuse_root_for_others(Path::new(dir), "member/identity")
-            .map_err(Failure::error)?;
+    if flags.is_on("survivor") || flags.is_on("skip-damaged") || !flags.text("rejoin").is_empty() {
+        let mut paths = dirs.iter().map(Path::new);
+        paths.try_for_each(crate::tools::refuse_other_owner).map_err(Failure::error)?;
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(Failure::error)?;

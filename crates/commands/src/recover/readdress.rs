@@ -13,7 +13,7 @@ use crate::ctl::Failure;
 pub(super) fn readdress(flags: Flags<'_>) -> Result<(), Failure> {
     let dir = flags.text("data-dir");
     let data_dir = Path::new(&dir);
-    crate::tools::refuse_root_for_others(data_dir, "member/identity").map_err(Failure::error)?;
+    crate::tools::refuse_other_owner(data_dir).map_err(Failure::error)?;
     let given = parse(&flags.texts("addresses")).map_err(Failure::error)?;
     let survey = read(&dir).map_err(|error| unreadable(&dir, &error))?;
     if survey.identity.is_none() || survey.last.is_none() || survey.members.is_empty() {

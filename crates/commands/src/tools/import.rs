@@ -1,8 +1,7 @@
 //! The command `import`: makes Kelson's member from the files of an etcd before the first start on them,
 //! so that this start is quick.
 
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::ArgMatches;
 use kelson_member::PreparedTakeover;
@@ -15,7 +14,7 @@ pub(super) fn import(matches: &ArgMatches) -> Result<(), ToolError> {
     let wal_dir = matches.get_one::<String>("wal-dir").filter(|dir| !dir.is_empty());
     let wal_dir = wal_dir.map(PathBuf::from);
     offline::must_exist(&dir)?;
-    refuse_root_for_others(&dir, "member/snap/db").map_err(ToolError::new)?;
+    offline::refuse_other_owner(&dir).map_err(ToolError::new)?;
     let mut progress = offline::ImportProgress::default();
     let done = kelson_member::prepare_takeover(&dir, wal_dir.as_deref(), &mut |done| {
         progress.report(done)
@@ -33,19 +32,4 @@ pub(super) fn import(matches: &ArgMatches) -> Result<(), ToolError> {
         PreparedTakeover::InPlace => eprintln!("{dir} already belongs to Kelson: nothing to do"),
     }
     Ok(())
-}
-
-/// Refuses to work as root if `file` in the data directory, or the directory itself, belongs to
-/// another user. Kelson runs as that user, and could not read what root makes.
-pub(crate) fn refuse_root_for_others(dir: &Path, file: &str) -> Result<(), String> {
-    let owner = std::fs::metadata(dir.join(file)).or_else(|_| std::fs::metadata(dir));
-    let owner = owner.map_or(0, |file| file.uid());
-    if owner == 0 || !rustix::process::geteuid().is_root() {
-        return Ok(());
-    }
-    Err(format!(
-        "the files in {} belong to user {owner}, who could not read what root makes: run this command as \
-         that user, for example with `runuser -u NAME --` before it",
-        dir.display()
-    ))
 }

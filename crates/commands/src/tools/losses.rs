@@ -7,14 +7,16 @@ use kelson_raft::StartError;
 
 use super::progress::report_io;
 
-/// Makes a member in `copy` of what can be read in `dir`. The lost keys go to standard output, one in each line,
+/// Makes a member in `copy` of what can be read in `dir`. The lost and outdated keys go to standard output, one in each line,
 /// and all else to standard error. Returns `None` if nothing has to be skipped.
 pub(crate) fn salvage(dir: &Path, copy: &Path) -> Result<Option<Losses>, StartError> {
     let Some(losses) = report_io(|| kelson_member::salvage(dir, copy))? else {
         eprintln!("Nothing has to be skipped.");
         return Ok(None);
     };
-    let Losses { damage, keys, unknown_changes, revisions, entries, log_ends_after, .. } = &losses;
+    let Losses {
+        damage, keys, unknown_changes, revisions, entries, outdated, log_ends_after, ..
+    } = &losses;
     damage.iter().for_each(|damage| eprintln!("damaged: {damage}"));
     eprintln!("Keys whose values are lost, and which are left out: {}", keys.len());
     keys.iter().for_each(|key| super::out(&format!("lost: {}\n", key.escape_ascii())));
@@ -24,16 +26,28 @@ pub(crate) fn salvage(dir: &Path, copy: &Path) -> Result<Option<Losses>, StartEr
             None => format!("after revision {after}"),
         };
         eprintln!(
-            "Changes that are lost with their keys: {unknown_changes}, {}. Those keys have an earlier value, \
+            "Changes that are lost with their keys: at least {unknown_changes}, {}. Those keys have an earlier value, \
              or none.",
-            Vec::from_iter(revisions.iter().map(place)).join(", ")
+            revisions
+                .iter()
+                .map(place)
+                .reduce(|all, next| format!("{all}, {next}"))
+                .as_deref()
+                .unwrap_or("at unknown revisions")
         );
     }
-    for lost in entries {
-        let (first, last) = (lost.start(), lost.end());
+    if let Some((first, last)) = entries.clone().map(std::ops::RangeInclusive::into_inner) {
         eprintln!(
-            "Log entries {first} to {last} are lost with their keys. Later ones were applied."
+            "Log entry {first} is missing, so the replay stops before it. All writes of entries {first} to \
+             {last} are lost. The keys that a missing entry wrote are unknown."
         );
+    }
+    if !outdated.is_empty() {
+        eprintln!("Keys that may lack their last writes: {}", outdated.len());
+    }
+    for (key, end) in outdated {
+        let to = if end.is_empty() { "" } else { " to " };
+        super::out(&format!("outdated: {}{to}{}\n", key.escape_ascii(), end.escape_ascii()));
     }
     if let Some(index) = log_ends_after {
         eprintln!("Any write after log entry {index} is lost.");

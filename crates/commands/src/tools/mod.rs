@@ -24,8 +24,7 @@ use kelson_config::version;
 
 use crate::interrupt::end_on_signals;
 
-pub(crate) use import::refuse_root_for_others;
-pub(crate) use offline::open_complete;
+pub(crate) use offline::{read_member, refuse_other_owner};
 pub(crate) use order::command_first;
 pub use print::table;
 pub(crate) use print::{human, out};

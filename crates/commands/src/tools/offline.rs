@@ -1,14 +1,15 @@
 //! The commands `check`, `hashkv` and `defrag`, for the files of a stopped member.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::ArgMatches;
 use kelson_etcd_files::Database;
+use kelson_raft::StartError;
 use kelson_report::text::quoted;
-use kelson_storage::log::{LogOptions, verify};
 use kelson_storage::offline::{StoppedMember, open_stopped};
-use kelson_storage::{HashKv, Imported, OpenError, StoreMaintenance};
+use kelson_storage::{Imported, OpenError, StoreMaintenance};
 use serde_json::Value;
 
 use super::ToolError;
@@ -98,7 +99,7 @@ pub(super) fn hashkv(matches: &ArgMatches) -> Result<(), ToolError> {
             if matches.get_many::<String>("filename").is_some() {
                 return Err(ToolError::arguments("hashkv takes a file or --data-dir, not both"));
             }
-            hash_of_member(&dir, revision)?
+            read_member(&dir)?.0.reader.hash_kv(revision).map_err(ToolError::new)?
         }
         None => {
             let path = file(matches, "hashkv")?;
@@ -122,57 +123,46 @@ pub(super) fn hashkv(matches: &ArgMatches) -> Result<(), ToolError> {
     print::print_row(matches, &columns)
 }
 
-fn hash_of_member(dir: &Path, revision: i64) -> Result<HashKv, ToolError> {
-    let (_copy, stopped) = open_complete(dir, &std::env::temp_dir())?;
-    stopped.reader.hash_kv(revision).map_err(ToolError::new)
-}
-
-/// Checks whether the log has entries that the state lacks, as after a kill. Returns the index of
-/// the last entry in the state and in the log, or `None` if they are equal.
-fn behind(stopped: &StoppedMember) -> Result<Option<(u64, u64)>, ToolError> {
-    let applied = stopped.reader.applied().index;
-    let log = LogOptions::new(stopped.data_dir.wal_dir(), stopped.data_dir.storage_uuid());
-    let last = verify(&log).map_err(ToolError::new)?.last.index;
-    Ok((last > applied).then_some((applied, last)))
-}
-
-/// Opens a state that has each entry of the log. After a kill, that is a copy in a temporary directory
-/// within `work_dir`, which is returned first so that it is dropped last.
-pub(crate) fn open_complete(
-    dir: &Path,
-    work_dir: &Path,
-) -> Result<(Option<Scratch>, StoppedMember), ToolError> {
-    let stopped = open(dir)?;
-    let Some((applied, last)) = behind(&stopped)? else { return Ok((None, stopped)) };
-    drop(stopped);
-    let copy = scratch(dir, work_dir)?;
-    eprintln!(
-        "applying log entries {} to {last} to a copy in {}",
-        applied + 1,
-        copy.path().display()
-    );
-    kelson_member::replay_into(dir, copy.path()).map_err(ToolError::new)?;
-    open(copy.path()).map(|stopped| (Some(copy), stopped))
-}
-
-/// The same with what can be read of a damaged member. Lists what that lacks.
-pub(super) fn open_salvaged(
-    dir: &Path,
-    work_dir: &Path,
-) -> Result<(Option<Scratch>, StoppedMember), ToolError> {
-    let copy = scratch(dir, work_dir)?;
-    match super::losses::salvage(dir, copy.path()).map_err(ToolError::new)? {
-        Some(_) => open(copy.path()).map(|stopped| (Some(copy), stopped)),
-        None => open_complete(dir, work_dir),
+/// Each command that writes to a data directory calls this first. The member runs as the owner of its files, and
+/// could not read what another user creates there. root can read any file.
+pub(crate) fn refuse_other_owner(dir: &Path) -> Result<(), String> {
+    // A volume often belongs to root while the member in it does not.
+    let mut files = ["member/identity", "member/snap/db", "member", "."].into_iter();
+    let owner = files.find_map(|file| dir.join(file).metadata().ok()).map_or(0, |file| file.uid());
+    if owner == 0 || owner == rustix::process::geteuid().as_raw() {
+        return Ok(());
     }
+    Err(format!(
+        "the files in {} belong to user {owner}, who could not read what this command writes: run this \
+         command as that user, for example with `runuser -u NAME --` before it",
+        dir.display()
+    ))
 }
 
-fn scratch(dir: &Path, work_dir: &Path) -> Result<Scratch, ToolError> {
-    Scratch::within(work_dir).or_else(|_| Scratch::within(dir)).map_err(ToolError::new)
+/// Reads a stopped member with each entry of its log applied, and changes no file. Also returns whether the
+/// state lacked entries, as after a kill.
+pub(crate) fn read_member(dir: &Path) -> Result<(StoppedMember, bool), ToolError> {
+    let (stopped, replayed) = kelson_member::read_member(dir).map_err(|error| match error {
+        StartError::Store(error) => explain(dir, error),
+        StartError::Log(error) => ToolError::new(error),
+        error => ToolError::new(error),
+    })?;
+    if replayed > 0 {
+        eprintln!("log entries applied in memory: {replayed}");
+    }
+    Ok((stopped, replayed > 0))
 }
 
-pub(super) fn open(dir: &Path) -> Result<StoppedMember, ToolError> {
-    kelson_etcd_files::open_member(dir).and_then(open_stopped).map_err(|error| match error {
+/// Copies what can be read of a damaged member into `work_dir`, and lists what the copy lacks. Returns `None` if
+/// nothing has to be skipped.
+pub(super) fn salvaged_copy(dir: &Path, work_dir: &Path) -> Result<Option<Scratch>, ToolError> {
+    let copy = Scratch::within(work_dir)
+        .map_err(|error| ToolError::new(format!("write in {}: {error}", work_dir.display())))?;
+    Ok(super::losses::salvage(dir, copy.path()).map_err(ToolError::new)?.map(|_| copy))
+}
+
+fn explain(dir: &Path, error: OpenError) -> ToolError {
+    match error {
         OpenError::NoMember { .. } if !dir.exists() => {
             ToolError::new(format!("stat {}: no such file or directory", dir.display()))
         }
@@ -184,7 +174,7 @@ pub(super) fn open(dir: &Path) -> Result<StoppedMember, ToolError> {
             quoted(&dir.to_string_lossy())
         )),
         error => ToolError::new(error),
-    })
+    }
 }
 
 pub(super) fn defrag(matches: &ArgMatches) -> Result<(), ToolError> {
@@ -192,7 +182,9 @@ pub(super) fn defrag(matches: &ArgMatches) -> Result<(), ToolError> {
     let failed = |error: &dyn std::fmt::Display| {
         ToolError::new(format!("Failed to defragment etcd data[{}] ({error})", dir.display()))
     };
-    let stopped = open(&dir).map_err(|failure| failed(&failure.text))?;
+    refuse_other_owner(&dir).map_err(|refusal| failed(&refusal))?;
+    let stopped = kelson_etcd_files::open_member(&dir).and_then(open_stopped);
+    let stopped = stopped.map_err(|error| failed(&explain(&dir, error).text))?;
     let size = || u64::try_from(stopped.reader.sizes().total).unwrap_or(0);
     let before = size();
     let begun = Instant::now();

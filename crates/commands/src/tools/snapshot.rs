@@ -190,11 +190,12 @@ pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
     }
     let target = std::path::absolute(&to).map_err(ToolError::new)?;
     let beside = target.ancestors().skip(1).find(|parent| parent.exists()).unwrap_or(&dir);
-    let (copy, stopped) = match matches.get_one("skip-damaged") == Some(&true) {
-        true => offline::open_salvaged(&dir, beside)?,
-        false => offline::open_complete(&dir, beside)?,
+    let copy = match matches.get_one("skip-damaged") == Some(&true) {
+        true => offline::salvaged_copy(&dir, beside)?,
+        false => None,
     };
-    if copy.is_some() && stopped.reader.voters().len() > 1 {
+    let (stopped, was_behind) = offline::read_member(copy.as_ref().map_or(&dir, |it| it.path()))?;
+    if (was_behind || copy.is_some()) && stopped.reader.voters().len() > 1 {
         say(
             "warning: a member that lagged may lack acknowledged writes: export the one that `kelson \
              recover` shows as the most advanced",
@@ -218,7 +219,9 @@ pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
 
 fn refuse_fenced(dir: &Path) -> Result<(), ToolError> {
     // If it cannot be opened, reading its state says why.
-    let Ok(data_dir) = kelson_etcd_files::open_member(dir) else { return Ok(()) };
+    let Ok(data_dir) = kelson_etcd_files::inspect_member(dir, kelson_storage::Access::Read) else {
+        return Ok(());
+    };
     let fence = data_dir.identity().map(|own| data_dir.fence(own.member_id)).transpose();
     match fence.map_err(ToolError::new)?.flatten() {
         None => Ok(()),
@@ -239,7 +242,7 @@ fn export_in_place(
             "etcd 3.4 cannot share a cluster with Kelson: export with --each-member",
         ));
     }
-    super::refuse_root_for_others(dir, "member/identity").map_err(ToolError::new)?;
+    super::refuse_other_owner(dir).map_err(ToolError::new)?;
     let (done, need) = kelson_member::hand_back(dir, version, quota).map_err(ToolError::new)?;
     let version = match version {
         "" => kelson_migration::exported_release(dir).map_err(ToolError::new)?,

@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use kelson_storage::OpenError;
 use kelson_storage::hooks::{has_etcd_log, is_there};
+use kelson_storage::{Access, OpenError};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::log::SEGMENT_BYTES;
@@ -48,6 +48,7 @@ impl WindowFiles {
         record: Option<WindowRecord>,
         log_dir: PathBuf,
         front: Result<Database, EtcdFileError>,
+        access: Access,
     ) -> Result<Self, OpenError> {
         let dir = member_dir.join(&log_dir);
         let end = known(wal::end(&dir))?;
@@ -60,7 +61,7 @@ impl WindowFiles {
         let read = |front: &Database| {
             let end = end?;
             let snapshot = wal::newest_snapshot(&dir)?;
-            let behind = database_of(snapshot, front)?;
+            let behind = database_of(snapshot, front, access)?;
             let index = behind.as_ref().unwrap_or(front).metadata()?.applied.index;
             Ok(Usable { behind, index, snapshot, end })
         };
@@ -116,7 +117,7 @@ impl WindowFiles {
         Err(unknown_writer(&self.member_dir.join(&self.log_dir), why))
     }
 
-    /// Frees the blocks after the end of the log, which hold no data. On a full disk, reading Kelson's state
+    /// Frees the blocks after the end of the log, which hold no data. On a full disk, opening Kelson's state
     /// needs their room.
     pub fn free_reserve(&self) {
         if let Ok(Usable { end, .. }) = &self.usable
@@ -145,14 +146,18 @@ pub fn current_database(
     if !front.is_stand_in() && !names.iter().any(|name| name.ends_with(".snap.db")) {
         return Ok(None);
     }
-    database_of(wal::newest_snapshot(log_dir)?, front)
+    database_of(wal::newest_snapshot(log_dir)?, front, Access::Write)
 }
 
-fn database_of(snapshot: u64, front: &Database) -> Result<Option<Database>, EtcdFileError> {
+fn database_of(
+    snapshot: u64,
+    front: &Database,
+    access: Access,
+) -> Result<Option<Database>, EtcdFileError> {
     let path = front.path().with_file_name(super::files::database_name(snapshot));
     let is_needed = front.is_stand_in()
         || snapshot > front.metadata()?.applied.index && is_there(&path).unwrap_or(true);
-    is_needed.then(|| Database::open_locked(&path)).transpose()
+    is_needed.then(|| Database::open_locked_for(&path, access)).transpose()
 }
 
 /// The directory that has etcd's log, as a record names it: the one in the flags, or else the one in the

@@ -36,6 +36,14 @@ impl Found {
             ))
             .into(),
             Refusal::NothingToForce => StartError::NothingToForce,
+            Refusal::Vanished => StartError::Lost {
+                member,
+                damage: format!("the files in {data_dir} were moved or removed while this member ran"),
+                advice: "put them back, or restore a backup there; a start on the empty directory founds a new \
+                         cluster with an empty store"
+                    .to_owned(),
+                needs_replacing: true,
+            },
             Refusal::Recovering => {
                 StartError::Refused("`kelson recover --survivor` was interrupted: run it again".to_owned())
             }

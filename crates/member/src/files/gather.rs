@@ -1,7 +1,8 @@
 //! Gathers the facts about a data directory for the plan of a start. It locks the files and reads them, and
-//! changes no data. What it has opened stays open, so that the step that follows uses what was checked.
+//! changes nothing. What it has opened stays open, so that the step that follows uses what was checked.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -9,10 +10,10 @@ use kelson_etcd_files::{EtcdFiles, Takeover, WindowFiles};
 use kelson_migration::outside_log;
 use kelson_raft::internals::{Membership, Payload, codec};
 use kelson_raft::{NodeConfig, StartError};
-use kelson_storage::log::{Disk, FoundLog, LogOptions, LogSummary, RealDisk};
+use kelson_storage::log::{Disk, FoundLog, LogOptions, LogSummary, ReadOnlyDisk, RealDisk};
 use kelson_storage::{
-    Addresses, Checkpoint, DataDir, Depth, DiskSpace, FoundState, Identity, LogId, OpenError,
-    Owner, SoundState, StateSummary, repair,
+    Access, Addresses, Checkpoint, DataDir, Depth, FoundState, Identity, LogId, OpenError, Owner,
+    SoundState, StateSummary, is_bad_block, repair,
 };
 
 use crate::plan::facts::{
@@ -25,22 +26,22 @@ pub(crate) const SET_ASIDE_MAX: usize = 3;
 /// member that an interrupted attempt has removed would look like one that the operator has removed.
 pub(crate) const HEALING_FILE: &str = "healing";
 
-/// Locks a data directory.
-pub(crate) type Lock = fn(&Path) -> Result<DataDir, OpenError>;
-
 /// How a directory is read.
 #[derive(Clone, Copy)]
 pub(crate) struct Reading {
-    pub(crate) lock: Lock,
+    /// Whether a step that writes may follow.
+    pub(crate) access: Access,
     pub(crate) wants_window: bool,
     /// `None` reads the values only where another copy of them may be removed.
     pub(crate) depth: Option<Depth>,
 }
 
 impl Reading {
-    /// For a tool, which checks everything, and leaves a rollback window as it is.
+    /// For a tool that writes. It checks everything, and leaves a rollback window as it is.
     pub(crate) const TOOL: Self =
-        Self { lock: DataDir::lock, wants_window: true, depth: Some(Depth::Values) };
+        Self { access: Access::Write, wants_window: true, depth: Some(Depth::Values) };
+    /// The same for a tool that only reads.
+    pub(crate) const READ_ONLY: Self = Self { access: Access::Read, ..Self::TOOL };
 }
 
 /// The facts, and what is behind them.
@@ -115,6 +116,11 @@ pub(crate) fn log_disk(config: &NodeConfig) -> Arc<dyn Disk> {
     config.simulated.as_ref().map_or(Arc::new(RealDisk), |simulated| simulated.disk.clone())
 }
 
+/// Pins the directory of a member that will run.
+pub(crate) fn share(config: &NodeConfig, dir: DataDir) -> Result<Arc<DataDir>, OpenError> {
+    if config.pins_data_dir { dir.pinned() } else { Ok(dir) }.map(Arc::new)
+}
+
 pub(crate) fn state_options(config: &NodeConfig) -> kelson_storage::Options {
     kelson_storage::Options { data_dir: config.data_dir.clone(), ..config.storage.clone() }
 }
@@ -122,6 +128,16 @@ pub(crate) fn state_options(config: &NodeConfig) -> kelson_storage::Options {
 impl Found {
     pub(crate) fn identity(&self) -> Option<Identity> {
         self.dir.as_ref()?.identity()
+    }
+
+    /// Whether the disk has lost blocks of the files, so that no later start will read them either.
+    pub(crate) fn has_bad_block(&self) -> bool {
+        let causes = self.unknown.iter().flat_map(|error| {
+            std::iter::successors(error.source(), |cause: &&(dyn Error + 'static)| {
+                (*cause).source()
+            })
+        });
+        causes.filter_map(|cause| cause.downcast_ref()).any(is_bad_block)
     }
 
     pub(crate) fn summary(&self) -> Option<&StateSummary> {
@@ -136,9 +152,14 @@ impl Found {
         }
         let owner = Owner::of(data_dir)?;
         if matches!(owner, Owner::Member) {
-            self.dir = Some((reading.lock)(data_dir)?.into());
+            self.dir = Some(share(config, DataDir::inspect(data_dir, reading.access)?)?);
         }
-        self.facts.etcd = match EtcdFiles::find(data_dir, outside_log(config).as_ref(), &owner)? {
+        self.facts.etcd = match EtcdFiles::find(
+            data_dir,
+            outside_log(config).as_ref(),
+            &owner,
+            reading.access,
+        )? {
             EtcdFiles::None => Etcd::None,
             EtcdFiles::Newest => Etcd::Newest,
             EtcdFiles::Ended => Etcd::Ended,
@@ -156,7 +177,7 @@ impl Found {
             }
         };
         self.facts.own = match owner {
-            Owner::Nobody => Own::Empty(self.read_empty(data_dir, reading)?),
+            Owner::Nobody => Own::Empty(self.read_empty(config, reading)?),
             Owner::Member => Own::Member(self.read_member(config, reading)?),
             Owner::Lost(error) => {
                 self.note_damage(&error);
@@ -166,7 +187,8 @@ impl Found {
         Ok(())
     }
 
-    fn read_empty(&mut self, data_dir: &Path, reading: Reading) -> Result<Empty, StartError> {
+    fn read_empty(&mut self, config: &NodeConfig, reading: Reading) -> Result<Empty, StartError> {
+        let data_dir = &config.data_dir;
         let exists = |name: &str| {
             let path = data_dir.join(name);
             match path.try_exists() {
@@ -176,9 +198,8 @@ impl Found {
                 }
             }
         };
-        // Locking would create the directory, and hide the remains of an earlier member.
         if self.facts.etcd != Etcd::Newest && exists("member/identity")? {
-            self.dir = Some((reading.lock)(data_dir)?.into());
+            self.dir = Some(share(config, DataDir::inspect(data_dir, reading.access)?)?);
         }
         Ok(Empty { is_healing: exists(HEALING_FILE)?, ..Empty::default() })
     }
@@ -198,12 +219,11 @@ impl Found {
             // A damaged identity must not hide damage of the log.
             None => LogOptions::of_existing(&kelson_storage::log_dir(member_dir)),
         };
-        let mut log = self.read_log(options, log_disk(config));
-        if let Some(window) = &self.window
-            && DiskSpace::of(member_dir).is_some_and(|disk| disk.is_short())
-        {
-            window.free_reserve();
-        }
+        let disk = match reading.access {
+            Access::Read => Arc::new(ReadOnlyDisk),
+            Access::Write => log_disk(config),
+        };
+        let mut log = self.read_log(options, disk);
         let is_fetched = repair::is_fetched(member_dir)?;
         let has_other_copy = is_fetched || self.window.is_some();
         let depth =
@@ -363,7 +383,7 @@ impl Found {
         let noted = self.dir.as_deref().and_then(Addresses::read_last_known);
         let mut known = noted.into_iter().chain(in_state).max_by_key(|known| known.since);
         let after = known.as_ref().map_or(0, |known| known.since.index);
-        for entry in self.log.iter().flat_map(|log| log.entries_back_to(after)) {
+        for entry in self.log.iter().flat_map(|log| log.entries_after(after).rev()) {
             let entry = entry?;
             let since = entry.id;
             if let Payload::Membership(membership, _) = codec::decode_entry(entry)?.payload {

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use kelson_etcd_files::{Takeover, close_window};
 use kelson_migration::{EtcdMember, TakeoverError};
 use kelson_raft::internals::{
-    Peer, Vote, blocking, codec, implied_commit, last_etcd_change, make_sole_member, memberships,
-    replay, run_durably,
+    Commands, Entry, Membership, Payload, Peer, Vote, blocking, codec, implied_commit,
+    last_etcd_change, make_sole_member, memberships, raft_log_id, replay, run_durably,
 };
-use kelson_raft::{NodeConfig, OpenedFiles, StartError};
+use kelson_raft::{FirstStart, NodeConfig, OpenedFiles, StartError};
 use kelson_storage::log::{FoundLog, Log};
 use kelson_storage::{
-    Addresses, DataDir, Identity, LogId, OpenError, Reader, SoundState, Store, repair,
+    Addresses, DataDir, DiskSpace, Identity, LogId, OpenError, Reader, SoundState, Store, repair,
     with_real_paths,
 };
 
-use super::gather::{Found, Reading, gather, log_disk, log_options, state_options};
+use super::gather::{Found, Reading, gather, log_disk, log_options, share, state_options};
 use crate::plan::facts::{self, Facts, Own};
 use crate::plan::{Loss, Plan, Refusal, Way, plan};
 
@@ -89,7 +89,7 @@ impl Found {
             return Ok(Takeover::find(&config.data_dir).map(drop)?);
         }
         drop(self.state.take());
-        let dir = self.dir.as_ref().expect("a member with an identity is locked");
+        let dir = &self.claim(config)?;
         let (aside, text) = match step {
             Plan::Rebuild => (repair::set_aside(dir)?, "rebuilds it from the log"),
             Plan::PlaceFetched => (repair::place_fetched(dir)?, "fetched another member's"),
@@ -111,45 +111,69 @@ impl Found {
         EtcdMember::read(config, self.checkpoint.map(|own| own.applied))
     }
 
-    /// Makes an empty directory that of a member. Blocks.
+    /// Makes an empty directory that of a member, for [`Plan::Found`] and [`Plan::Join`]. Only a founder gets the
+    /// first entry of a cluster, which names its members. Blocks.
     pub(crate) fn create(
         &mut self,
         config: &NodeConfig,
-        reading: Reading,
-        identity: Identity,
+        first_start: &FirstStart,
     ) -> Result<OpenedFiles, StartError> {
-        let dir = self.lock(config, reading)?;
+        let FirstStart { identity, members, is_founder } = first_start;
+        let dir = self.claim(config)?;
         if dir.identity().is_some() {
             return Err(OpenError::Locked { path: config.data_dir.clone() }.into());
         }
-        let opened = Log::resume(FoundLog::read(log_options(config, &dir), log_disk(config))?)?;
-        // The vote comes before the identity. If a directory later has an identity but no vote, its log was
-        // lost, and the member must not vote as if it were new.
+        let log = Log::resume(FoundLog::read(log_options(config, &dir), log_disk(config))?)?.log;
+        // The log comes before the identity. So a directory with an identity but no vote has lost its log, and a
+        // later start never has to decide whether an empty log lacks its first entry.
         let vote = Vote::new(0, identity.member_id);
-        run_durably(|done| opened.log.save_vote(codec::encode_vote(&vote), done))?;
+        run_durably(|done| log.save_vote(codec::encode_vote(&vote), done))?;
+        if log.last_id().index > 0 {
+            // An interrupted start has left this entry, perhaps with other flags. No member has seen it.
+            run_durably(|done| log.truncate_after(0, done))?;
+        }
+        if *is_founder {
+            let voters = members.keys().copied().collect();
+            let members = Membership::new(vec![voters], members.clone());
+            let entry = Entry {
+                log_id: raft_log_id(LogId { term: 0, index: 1 }).expect("the index is above 0"),
+                payload: Payload::Membership(
+                    members.map_err(StartError::consensus)?,
+                    Commands::default(),
+                ),
+            };
+            run_durably(|done| log.append(vec![codec::encode_entry(&entry)], done))?;
+        }
         dir.set_began_empty()?;
-        dir.set_identity(identity)?;
-        let own = OwnLog { data_dir: dir, identity, log: opened.log, vote, committed_hint: None };
+        dir.set_identity(*identity)?;
+        let own = OwnLog { data_dir: dir, identity: *identity, log, vote, committed_hint: None };
         self.open_state(config, own, false)
     }
 
-    /// The directory, which is created if it was missing. Blocks.
-    pub(crate) fn lock(
-        &mut self,
-        config: &NodeConfig,
-        reading: Reading,
-    ) -> Result<Arc<DataDir>, OpenError> {
-        match &mut self.dir {
-            Some(dir) => Ok(Arc::clone(dir)),
-            none => Ok(Arc::clone(none.insert((reading.lock)(&config.data_dir)?.into()))),
+    /// Prepares the directory for the first write, and creates it if it is missing. Blocks.
+    pub(crate) fn claim(&mut self, config: &NodeConfig) -> Result<Arc<DataDir>, OpenError> {
+        let Some(dir) = &self.dir else {
+            let dir = share(config, DataDir::lock(&config.data_dir)?)?;
+            return Ok(Arc::clone(self.dir.insert(dir)));
+        };
+        if let Some(window) = &self.window
+            && DiskSpace::of(dir.member_dir()).is_some_and(|disk| disk.is_short())
+        {
+            window.free_reserve();
         }
+        dir.claim()?;
+        Ok(Arc::clone(dir))
     }
 
     /// Opens a log that the plan has accepted. Blocks.
-    pub(crate) fn open_log(&mut self) -> Result<OwnLog, StartError> {
+    pub(crate) fn open_log(&mut self, config: &NodeConfig) -> Result<OwnLog, StartError> {
         let identity = self.identity().expect("the plan has checked the identity");
-        let data_dir = self.dir.clone().expect("it has the identity");
-        let opened = Log::resume(self.log.take().expect("the plan has checked the log"))?;
+        let mut log = self.log.take().expect("the plan has checked the log");
+        let data_dir = self.claim(config)?;
+        if log.dir() != data_dir.wal_dir() {
+            log = FoundLog::read(log_options(config, &data_dir), log_disk(config))?;
+        }
+        let opened = Log::resume(log)?;
         let vote = codec::decode_vote(opened.vote.expect("the plan has checked the vote"))?;
         Ok(OwnLog {
             data_dir,
@@ -166,7 +190,7 @@ impl Found {
         config: &NodeConfig,
         forces: bool,
     ) -> Result<OpenedFiles, StartError> {
-        let own = self.open_log()?;
+        let own = self.open_log(config)?;
         repair::clear(&own.data_dir)?;
         self.open_state(config, own, forces)
     }

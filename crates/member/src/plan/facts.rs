@@ -88,6 +88,8 @@ pub(crate) enum Cluster {
 pub(crate) enum Id {
     /// No member that has answered knows of another directory with it.
     Unseen,
+    /// The same, and a member of Kelson has data that list the id.
+    Awaited,
     HasServed,
     Removed,
 }

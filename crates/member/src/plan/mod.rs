@@ -5,7 +5,7 @@
 //! - What is unknown ends in a refusal.
 //! - A member that has lost part of its log neither votes nor repairs its state.
 //! - etcd's files go only after Kelson's were found sound.
-//! - A process that has replaced itself forces no new cluster.
+//! - A process that has replaced itself neither founds nor forces a new cluster.
 //! - With `--auto-heal`, silence founds no cluster.
 
 pub(crate) mod facts;
@@ -30,7 +30,7 @@ pub(crate) enum Plan {
     Ask,
     /// Asks them again after a pause.
     Wait,
-    /// Takes the id that the flags give.
+    /// Takes the id that the flags give, and writes the first entry. No other step writes one.
     Found,
     /// Takes the id that the cluster has for this member's URLs.
     Join,
@@ -57,6 +57,8 @@ pub(crate) enum Refusal {
     StrayDatabase,
     Remains,
     NothingToForce,
+    /// The process has restarted itself, and the files that it served are gone.
+    Vanished,
     NoCluster,
     OtherCluster,
     Removed,
@@ -109,7 +111,7 @@ pub(crate) fn plan(facts: &Facts) -> Plan {
 }
 
 fn first_start(flags: Flags, has_remains: bool, empty: Empty) -> Plan {
-    let Flags { auto_heal, is_existing, .. } = flags;
+    let Flags { auto_heal, is_existing, is_restart, .. } = flags;
     if has_remains && !is_existing && !auto_heal {
         return Plan::Refuse(Refusal::Remains);
     }
@@ -119,11 +121,12 @@ fn first_start(flags: Flags, has_remains: bool, empty: Empty) -> Plan {
         false => Plan::Refuse(Refusal::Lost(loss, Way::Replace)),
     };
     let unless_fenced = |plan| if empty.is_fenced { lost(Loss::Fenced) } else { plan };
+    let found = if is_restart { Plan::Refuse(Refusal::Vanished) } else { Plan::Found };
     if auto_heal {
         return match answers.cluster {
             Cluster::None if is_existing || answers.id != Id::Unseen => Plan::Wait,
             Cluster::None if has_remains => Plan::Refuse(Refusal::Remains),
-            Cluster::None => unless_fenced(Plan::Found),
+            Cluster::None => unless_fenced(found),
             Cluster::Omits if empty.is_healing => Plan::Heal(Loss::Directory),
             Cluster::Unknown | Cluster::Omits => Plan::Wait,
             Cluster::Awaits => unless_fenced(Plan::Join),
@@ -142,7 +145,9 @@ fn first_start(flags: Flags, has_remains: bool, empty: Empty) -> Plan {
     match answers.id {
         _ if answers.prove_loss() => lost(Loss::Directory),
         Id::Removed => Plan::Refuse(Refusal::Removed),
-        Id::Unseen | Id::HasServed => unless_fenced(Plan::Found),
+        // Two empty founders could elect each other, and shut out the member that has the data.
+        Id::Awaited if answers.cluster == Cluster::Awaits => unless_fenced(Plan::Join),
+        Id::Unseen | Id::Awaited | Id::HasServed => unless_fenced(found),
     }
 }
 

@@ -28,7 +28,7 @@ fn all_empty() -> Vec<Own> {
     for cluster in
         all![Cluster::Unknown, Cluster::None, Cluster::Omits, Cluster::Awaits, Cluster::HasServed]
     {
-        for id in all![Id::Unseen, Id::HasServed, Id::Removed] {
+        for id in all![Id::Unseen, Id::Awaited, Id::HasServed, Id::Removed] {
             answers.extend(BOOLS.map(|fits_flags| Some(Answers { cluster, id, fits_flags })));
         }
     }
@@ -178,7 +178,13 @@ fn no_member_votes_with_less_log_than_it_has_acknowledged() {
                     && !(matches!(plan, Plan::Serve { .. }) && is_unasked)
             }
             Own::Empty(Empty { answers, is_fenced, .. }) => match plan {
-                Plan::Found => !is_fenced && answers.is_some_and(|it| it.id == Id::Unseen),
+                Plan::Found => {
+                    !is_fenced
+                        && answers.is_some_and(|it| {
+                            it.id == Id::Unseen
+                                || it.id == Id::Awaited && it.cluster != Cluster::Awaits
+                        })
+                }
                 Plan::Join => !is_fenced && answers.is_some_and(|it| it.cluster == Cluster::Awaits),
                 _ => !keeps_its_id,
             },
@@ -201,7 +207,7 @@ fn an_order_counts_once_and_silence_founds_nothing() {
                 forces == (flags.force_new_cluster && !flags.is_restart)
             }
             (Plan::Found, Own::Empty(Empty { answers: Some(answers), .. })) => {
-                let may_found = !flags.is_existing && facts.etcd == Etcd::None;
+                let may_found = !flags.is_existing && !flags.is_restart && facts.etcd == Etcd::None;
                 may_found && (!flags.auto_heal || answers.cluster == Cluster::None)
             }
             (Plan::Heal(_) | Plan::Wait, _) => flags.auto_heal,

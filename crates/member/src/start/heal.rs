@@ -1,29 +1,26 @@
-//! `--auto-heal`: a member that cannot start because its data are damaged or lost asks the others to
-//! replace it. It gets a new id, because it has forgotten the votes of the old one. Its old files
-//! are set aside, and only after the cluster has agreed.
+//! `--auto-heal`: a member that cannot start because its data are damaged or lost runs a [`Replacement`] over
+//! the peer ports of the other members.
 
 use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kelson_api::Message;
+use kelson_api::etcdserverpb::Member;
 use kelson_api::peer::peer_client::PeerClient;
 use kelson_api::peer::side_client::SideClient;
 use kelson_api::peer::{DescribeRequest, ReplaceRequest};
 use kelson_raft::{NodeConfig, StartError, channel_to};
-use kelson_storage::Identity;
+use tonic::transport::Channel;
 
 use crate::files::gather::{Found, HEALING_FILE};
-use crate::tools::recover::Replacement;
+use crate::tools::replace::{Cluster, OldMember, Replacement};
 
 /// Most sets of damaged files. A disk that damages more needs a person.
 const ASIDE_MAX: u32 = 3;
-/// How long the others are asked. They must have been connected for five seconds.
-const TIMEOUT: Duration = Duration::from_secs(20);
 const ANSWER_TIME: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_millis(500);
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -64,57 +61,80 @@ async fn replace(config: &NodeConfig, urls: &[String], old_id: Option<u64>) -> R
         let fix = format!("check the disk, then delete {dir}/before-heal-*");
         return Err(format!("it has done so {ASIDE_MAX} times: {fix}").into());
     };
-    let until = Instant::now() + TIMEOUT;
-    for url in urls.iter().cycle() {
-        (config.start_report)("asking the other members to replace this one");
-        let answer = tokio::time::timeout(ANSWER_TIME, ask(config, url, old_id)).await;
-        match answer.unwrap_or_else(|late| Err(late.into())) {
-            Ok(identity) => {
-                kelson_storage::blocking(|| replacement.finish(identity))?;
-                tracing::warn!(
-                    "local-member-id" = format!("{:x}", identity.member_id),
-                    "old-files" = %replacement.aside.display(),
-                    event = "healed",
-                    detail = format!("{} has set its damaged files aside, and joins again", config.name),
-                    "this member was replaced, and gets its data from the others"
-                );
-                return Ok(());
-            }
-            Err(error) if Instant::now() >= until => return Err(format!("{url}: {error}").into()),
-            Err(_) => tokio::time::sleep(RETRY).await,
-        }
+    if urls.is_empty() {
+        return Err("neither its data nor --initial-cluster name another member".into());
     }
-    Err("neither its data nor --initial-cluster name another member".into())
+    let old = OldMember {
+        id: old_id,
+        peer_urls: config.advertise_peer_urls.clone(),
+        may_have_moved: false,
+    };
+    let identity = replacement.run(&old, &mut Peers { config, urls, attempts: 0 }).await?;
+    tracing::warn!(
+        "local-member-id" = format!("{:x}", identity.member_id),
+        "old-files" = %replacement.aside.display(),
+        event = "healed",
+        detail = format!("{} has set its damaged files aside, and joins again", config.name),
+        "this member was replaced, and gets its data from the others"
+    );
+    Ok(())
 }
 
-/// Asks one member for the replacement.
-async fn ask(config: &NodeConfig, url: &str, old_id: Option<u64>) -> Result<Identity, Failure> {
-    let text = |status: tonic::Status| status.message().to_owned();
-    let channel = channel_to(&config.connect, url).await?;
-    let cluster = PeerClient::new(channel.clone()).describe(DescribeRequest {}).await;
-    let cluster = cluster.map_err(text)?.into_inner();
-    let is_own = |url: &String| config.advertise_peer_urls.contains(url);
-    let listed = cluster.members.into_iter().find(|member| member.peer_ur_ls.iter().any(is_own));
-    let request = match (saved_request(&config.data_dir)?, listed) {
-        // An id that an earlier attempt has got may be in a lost directory, so it is removed, too.
-        (Some(saved), listed) => {
-            ReplaceRequest { old_id: listed.map_or(0, |member| member.id), ..saved }
-        }
-        (None, Some(member)) if old_id.map_or(member.name == config.name, |id| id == member.id) => {
-            let request = ReplaceRequest {
-                cluster_id: cluster.cluster_id,
-                old_id: member.id,
-                peer_urls: member.peer_ur_ls,
-                is_learner: member.is_learner,
-            };
-            save_request(&config.data_dir, &request)?;
-            request
-        }
-        (None, _) => return Err("its cluster does not have this member".into()),
-    };
-    let cluster_id = request.cluster_id;
-    let reply = SideClient::new(channel).replace(request).await.map_err(text)?;
-    Ok(Identity { cluster_id, member_id: reply.into_inner().new_id })
+/// The other members. Each attempt asks the next one.
+struct Peers<'a> {
+    config: &'a NodeConfig,
+    urls: &'a [String],
+    attempts: usize,
+}
+
+impl Peers<'_> {
+    async fn call<T, F>(&self, rpc: impl FnOnce(Channel) -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let url = &self.urls[(self.attempts - 1) % self.urls.len()];
+        let call = async {
+            let channel =
+                channel_to(&self.config.connect, url).await.map_err(|it| it.to_string())?;
+            rpc(channel).await.map_err(|status| status.message().to_owned())
+        };
+        let answer = tokio::time::timeout(ANSWER_TIME, call).await;
+        let answer = answer.unwrap_or_else(|late| Err(late.to_string()));
+        Ok(answer.map_err(|error| format!("{url}: {error}"))?.into_inner())
+    }
+}
+
+impl Cluster for Peers<'_> {
+    type Error = Failure;
+
+    async fn members(&mut self) -> Result<(u64, Vec<Member>), Failure> {
+        (self.config.start_report)("asking the other members to replace this one");
+        self.attempts += 1;
+        let rpc = |channel| async { PeerClient::new(channel).describe(DescribeRequest {}).await };
+        self.call(rpc).await.map(|cluster| (cluster.cluster_id, cluster.members))
+    }
+
+    /// The member that gets the request checks the connection. The name shows that the row is this member's.
+    async fn is_down(&mut self, member: &Member) -> bool {
+        member.name == self.config.name
+    }
+
+    async fn replace(&mut self, request: ReplaceRequest) -> Result<u64, Failure> {
+        let request = match saved_request(&self.config.data_dir)? {
+            Some(saved) => ReplaceRequest { old_id: request.old_id, ..saved },
+            // An operator has removed the member, so it must not come back by itself.
+            None if request.old_id == 0 => {
+                return Err("its cluster does not have this member".into());
+            }
+            None => save_request(&self.config.data_dir, &request).map(|()| request)?,
+        };
+        let rpc = |channel| async { SideClient::new(channel).replace(request).await };
+        Ok(self.call(rpc).await?.new_id)
+    }
+
+    fn is_temporary(_: &Failure) -> bool {
+        true
+    }
 }
 
 fn saved_request(data_dir: &Path) -> Result<Option<ReplaceRequest>, Failure> {

@@ -81,7 +81,13 @@ fn sum_up(
     let listed = row.map(|row| FirstStart {
         identity: Identity { cluster_id: description.cluster_id, member_id: row.id },
         members: description.members.iter().map(peer).collect(),
+        is_founder: false,
     });
+    // etcd lists the members of its flags before it has founded anything. Kelson lists only committed members.
+    let is_awaited = id == Id::Unseen
+        && description.state_bytes.is_some()
+        && listed.as_ref().is_some_and(|listed| Some(listed.identity) == identity);
+    let id = if is_awaited { Id::Awaited } else { id };
     let difference = difference(config, &description.members);
     let answers = Answers { cluster, id, fits_flags: difference.is_none() };
     let omitted = || format!("the cluster has no member at {own_urls:?}: add it first");

@@ -71,7 +71,7 @@ pub(super) async fn fetch_state(
     config.standby.send_replace(Some(Standby::Repairs));
     let mut own = kelson_storage::blocking(|| {
         drop(found.state.take());
-        found.open_log()
+        found.open_log(config)
     })?;
     // A snapshot that the member has acknowledged may be ahead of its log.
     let needed = own.log.purged().max(found.checkpoint.map(|it| it.installed).unwrap_or_default());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kelson_migration::{PendingTakeover, RollbackState, keep_etcd_out, take_over};
 use kelson_raft::{FirstStart, NodeConfig, Opened, OpenedFiles, Standby, StartError};
-use kelson_storage::{DataDir, Depth, Fence, Identity};
+use kelson_storage::{Access, Depth, Fence, Identity};
 
 use super::join::{self, Asked};
 use super::{heal, repair};
@@ -39,8 +39,7 @@ struct Start<'a> {
 /// # Errors
 /// See [`StartError`].
 pub async fn prepare(config: &NodeConfig) -> Result<Prepared, StartError> {
-    let lock = if config.pins_data_dir { DataDir::lock_pinned } else { DataDir::lock };
-    let reading = Reading { lock, wants_window: config.wants_window, depth: None };
+    let reading = Reading { access: Access::Write, wants_window: config.wants_window, depth: None };
     let mut start = Start { config, reading, asked: None };
     let mut taken = Vec::new();
     loop {
@@ -112,10 +111,8 @@ impl Start<'_> {
             }
             Plan::Found | Plan::Join => {
                 let first_start = self.first_start(step)?;
-                let identity = first_start.identity;
-                let reading = self.reading;
                 let create = move |config: &NodeConfig| {
-                    let files = found.create(config, reading, identity)?;
+                    let files = found.create(config, &first_start)?;
                     keep_etcd_out(config, &files);
                     Ok(Prepared::of(files, Some(first_start)))
                 };
@@ -198,7 +195,7 @@ impl Start<'_> {
             return Ok(self.asked.take().and_then(|asked| asked.listed).expect("it is listed"));
         }
         let (identity, members) = self.config.initial_identity_and_members()?;
-        Ok(FirstStart { identity, members })
+        Ok(FirstStart { identity, members, is_founder: true })
     }
 
     async fn take_over(
@@ -259,7 +256,7 @@ impl Start<'_> {
                 StartError::AlreadyBootstrapped(id(own))
             }
             Refusal::Lost(Loss::Directory, _) => {
-                let dir = found.lock(self.config, self.reading);
+                let dir = found.claim(self.config);
                 match dir.and_then(|dir| dir.set_fence(id(own), Fence::Emptied)) {
                     Ok(()) => StartError::AlreadyBootstrapped(id(own)),
                     Err(unwritten) => unwritten.into(),

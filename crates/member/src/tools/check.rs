@@ -61,7 +61,7 @@ pub fn check(data_dir: &Path) -> Result<CheckReport, OpenError> {
 
 /// The facts about a directory that belongs to Kelson, and that no process uses.
 pub(crate) fn gather_member(config: &NodeConfig) -> Result<Found, OpenError> {
-    let mut found = gather(config, Reading::TOOL);
+    let mut found = gather(config, Reading::READ_ONLY);
     let path = config.data_dir.clone();
     if let Some(StartError::Store(error @ OpenError::Locked { .. })) =
         found.unknown.pop_if(|error| matches!(error, StartError::Store(OpenError::Locked { .. })))

@@ -5,6 +5,7 @@ pub(crate) mod dump;
 pub(crate) mod migrate;
 pub(crate) mod readdress;
 pub(crate) mod recover;
+pub(crate) mod replace;
 pub(crate) mod replay;
 pub(crate) mod restore;
 pub(crate) mod salvage;

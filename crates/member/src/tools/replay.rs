@@ -1,55 +1,41 @@
-//! Applies the whole log of a stopped member to a copy of its state. The last entries may not be
-//! committed, so the member's own state must not get them.
+//! Reads a stopped member with its whole log applied. No file changes: the last entries may not be committed, so
+//! their effects exist only in memory.
 
 use std::path::Path;
-use std::{fs, io};
+use std::sync::Arc;
+use std::time::Duration;
 
-use kelson_migration::ExportError;
 use kelson_raft::StartError;
-use kelson_raft::internals::replay;
-use kelson_storage::Options;
-use kelson_storage::log::{Log, LogOptions};
-use kelson_storage::offline::KEYS_BYTES;
+use kelson_raft::internals::replay_entry;
+use kelson_storage::Access;
+use kelson_storage::log::{FoundLog, LogOptions, ReadOnlyDisk};
+use kelson_storage::offline::{StoppedMember, open_stopped};
 
-/// Makes `copy` a data directory whose state has each entry of the log in `data_dir`. Blocks.
+const WRITER_POLL: Duration = Duration::from_millis(1);
+
+/// Opens the member in `data_dir` for reading. Also returns the number of log entries that its state lacked, as
+/// after a kill. Blocks.
 ///
 /// # Errors
-/// The member cannot be read, or there is no room for the copy.
-pub fn replay_into(data_dir: &Path, copy: &Path) -> Result<(), ExportError> {
-    let failed = |error: io::Error| {
-        ExportError::Refused(format!("apply the log to a copy in {}: {error}", copy.display()))
-    };
-    let source = kelson_etcd_files::open_member(data_dir)?;
-    let member = copy.join("member");
-    fs::create_dir_all(&member).map_err(failed)?;
-    for name in ["identity", "state"] {
-        copy_tree(&source.member_dir().join(name), &member.join(name)).map_err(failed)?;
+/// The member is in use, damaged or unreadable.
+pub fn read_member(data_dir: &Path) -> Result<(StoppedMember, usize), StartError> {
+    let mut stopped = open_stopped(kelson_etcd_files::inspect_member(data_dir, Access::Read)?)?;
+    let options = LogOptions::new(stopped.data_dir.wal_dir(), stopped.data_dir.storage_uuid());
+    let log = FoundLog::read(options, Arc::new(ReadOnlyDisk))?;
+    let (applied, purged) = (stopped.reader.applied().index, log.summary().purged.index);
+    if applied < purged {
+        return Err(StartError::Refused(format!(
+            "the state ends with entry {applied}, but the log begins after entry {purged}; `kelson check` \
+             says what to do"
+        )));
     }
-    copy_tree(&source.wal_dir(), &member.join("wal")).map_err(failed)?;
-    let opened = Log::open(LogOptions::new(member.join("wal"), source.storage_uuid()))
-        .map_err(StartError::from)?;
-    let options = Options { keys_bytes: KEYS_BYTES, ..Options::new(copy) };
-    let (mut store, reader) = kelson_storage::open(&options, opened.log.durable())?;
-    let replayed = replay(&opened.log, &mut store, &reader, opened.last.index);
-    opened.log.shutdown();
-    store.shutdown();
-    replayed.map_err(failed)?;
-    if reader.durable_applied().borrow().index < opened.last.index {
-        return Err(failed(io::ErrorKind::StorageFull.into()));
-    }
-    Ok(())
-}
-
-fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
-    if !fs::metadata(from)?.is_dir() {
-        return fs::copy(from, to).map(drop);
-    }
-    fs::create_dir(to)?;
-    for entry in fs::read_dir(from)? {
-        let name = entry?.file_name();
-        if !kelson_storage::is_foreign(&name.to_string_lossy()) {
-            copy_tree(&from.join(&name), &to.join(&name))?;
+    let mut replayed = 0;
+    for entry in log.entries_after(applied) {
+        while stopped.reader.is_writer_behind() {
+            std::thread::sleep(WRITER_POLL);
         }
+        replay_entry(stopped.store(), entry?).map_err(StartError::consensus)?;
+        replayed += 1;
     }
-    Ok(())
+    Ok((stopped, replayed))
 }

@@ -9,13 +9,19 @@ use std::path::Path;
 use bytes::Bytes;
 use kelson_api::command::{Command, command::Op};
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
+use kelson_api::etcdserverpb::compare::CompareTarget;
+use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, RangeRequest,
+    TxnRequest,
 };
-use kelson_raft::internals::{Vote, codec, replay_entry, run_durably};
+use kelson_api::nested::decode_batch;
+use kelson_raft::internals::{Payload, Vote, codec, replay_entry, run_durably};
 use kelson_raft::{NodeConfig, StartError, cluster_id};
 use kelson_storage::log::{self, DumpedRecord, DurableIndex, Log, LogOptions, dump_readable};
-use kelson_storage::{DataDir, Identity, LogId, OpenError, Reader, Salvaged, Store, salvage_state};
+use kelson_storage::{
+    DataDir, Identity, LogId, OpenError, Reader, Salvaged, Store, readable_view, salvage_state,
+};
 
 use super::check::gather_member;
 use crate::files::gather::{Found, state_options};
@@ -29,12 +35,15 @@ pub struct Losses {
     pub damage: Vec<String>,
     /// The keys whose current value is lost. They are deleted.
     pub keys: BTreeSet<Bytes>,
-    /// The number of changes of which not even the key is known. Their keys have an earlier value, or none.
+    /// At least this many changes are lost together with their keys. Those keys have an earlier value, or none.
     pub unknown_changes: u64,
     /// The revisions before and after each run of those; `None` if no change follows.
     pub revisions: Vec<(i64, Option<i64>)>,
-    /// The entries of the log that are lost. Later ones were applied without them.
-    pub entries: Vec<RangeInclusive<u64>>,
+    /// The first entry that the log lacks, and the last entry that it has. None of these entries was applied,
+    /// because their transactions would compare against the wrong revisions.
+    pub entries: Option<RangeInclusive<u64>>,
+    /// The keys that may lack a write of the readable entries, each with the end of its range, if it has one.
+    pub outdated: BTreeSet<(Bytes, Bytes)>,
     /// The log may have had entries after this one.
     pub log_ends_after: Option<u64>,
     /// Whether etcd's files of a rollback window seem to have all of it.
@@ -51,20 +60,58 @@ pub struct Losses {
 pub fn salvage(data_dir: &Path, target: &Path) -> Result<Option<Losses>, StartError> {
     let config = NodeConfig { force_new_cluster: true, ..NodeConfig::for_tool(data_dir) };
     let mut found = gather_member(&config)?;
-    let way = match plan_offline(&found.facts) {
-        Plan::Refuse(Refusal::Lost(Loss::Files, way)) => way,
+    match plan_offline(&found.facts) {
+        Plan::Refuse(Refusal::Lost(Loss::Files, _)) => {}
+        Plan::Refuse(_) if found.has_bad_block() => {}
         Plan::Refuse(refusal) => return Err(found.refusal(&config, refusal)),
         _ => return Ok(None),
-    };
+    }
     drop(found.state.take());
-    let from = data_dir.join("member");
     let dir = DataDir::open(target)?;
-    let mut losses = Losses {
-        damage: found.damage.clone(),
-        has_window: way == Way::OldBinary,
-        ..Losses::default()
+    let view = target.join("readable");
+    fs::create_dir(&view).map_err(|error| OpenError::io("create", &view, error))?;
+    let unreadable = readable_view(&data_dir.join("member"), &view.join("member"))?;
+    let mut losses = Losses::default();
+    let _lock = found.dir.clone();
+    let source = if unreadable.is_empty() { data_dir } else { &view };
+    let config = NodeConfig { data_dir: source.to_owned(), ..config };
+    if !unreadable.is_empty() {
+        found = gather_member(&config)?;
+        drop(found.state.take());
+    }
+    let in_data_dir =
+        |text: &str| text.replace(&*source.to_string_lossy(), &data_dir.to_string_lossy());
+    let bad_blocks = unreadable.iter().map(|it| format!("{} has unreadable blocks", it.display()));
+    losses.damage.extend(bad_blocks.chain(found.damage.iter().map(|damage| in_data_dir(damage))));
+    let log_dir = kelson_storage::log_dir(&data_dir.join("member"));
+    let is_log_readable = !unreadable.iter().any(|path| path.starts_with(&log_dir));
+    let copied = copy_member(&config, &mut found, &dir, is_log_readable, &mut losses);
+    fs::remove_dir_all(&view).map_err(|error| OpenError::io("remove", &view, error))?;
+    copied.map_err(|error| StartError::Refused(in_data_dir(&error.to_string())))?;
+    Ok(Some(losses))
+}
+
+/// Fills `dir` with what can be read of the member that was `found`.
+fn copy_member(
+    config: &NodeConfig,
+    found: &mut Found,
+    dir: &DataDir,
+    is_log_readable: bool,
+    losses: &mut Losses,
+) -> Result<(), StartError> {
+    let from = config.data_dir.join("member");
+    let target = dir.member_dir().parent().unwrap_or(Path::new("."));
+    let plan = plan_offline(&found.facts);
+    let state = match plan {
+        // The log has all entries, so the damaged state is not needed.
+        Plan::Rebuild if is_log_readable => Ok(None),
+        Plan::Refuse(refusal) if !matches!(refusal, Refusal::Lost(Loss::Files, _)) => {
+            return Err(found.refusal(config, refusal));
+        }
+        _ => salvage_state(&from, dir.member_dir()),
     };
-    let (salvaged, lost_state) = match salvage_state(&from, dir.member_dir()) {
+    losses.has_window = matches!(plan, Plan::Refuse(Refusal::Lost(_, Way::OldBinary)));
+    let (salvaged, lost_state) = match state {
         Err(error @ OpenError::Damaged { .. }) => {
             let _may_be_missing = fs::remove_dir_all(dir.member_dir().join("state"));
             (None, Some(error))
@@ -74,7 +121,7 @@ pub fn salvage(data_dir: &Path, target: &Path) -> Result<Option<Losses>, StartEr
     let (durable, _publisher) = DurableIndex::manual(u64::MAX);
     let options = state_options(&NodeConfig::for_tool(target));
     let (mut store, reader) = kelson_storage::open(&options, durable)?;
-    let filled = read_log(&from, &found, store.applied().index).and_then(|(entries, term)| {
+    let filled = read_log(&from, found, store.applied().index).and_then(|(entries, term)| {
         // Without a state, only the first entry tells who the members are.
         if salvaged.is_none() && !entries.contains_key(&1) {
             let damage = lost_state.map_or(losses.damage.join("; "), |error| error.to_string());
@@ -82,11 +129,15 @@ pub fn salvage(data_dir: &Path, target: &Path) -> Result<Option<Losses>, StartEr
                 "too little can be read: {damage}; restore a backup"
             )));
         }
-        apply_entries(&mut store, entries, &mut losses)?;
-        if found.log.as_ref().is_none_or(|log| log.summary().last.index < store.applied().index) {
-            losses.log_ends_after = Some(store.applied().index);
+        let salvaged = salvaged.unwrap_or_default();
+        let last =
+            entries.last_key_value().map_or(0, |(index, _)| *index).max(store.applied().index);
+        apply_entries(&mut store, entries, &salvaged, losses)?;
+        if !is_log_readable || found.log.as_ref().is_none_or(|log| log.summary().last.index < last)
+        {
+            losses.log_ends_after = Some(last);
         }
-        drop_lost_values(&mut store, &reader, salvaged.unwrap_or_default(), &mut losses)?;
+        drop_lost_values(&mut store, &reader, salvaged, losses)?;
         Ok((store.applied(), term))
     });
     store.shutdown();
@@ -105,10 +156,9 @@ pub fn salvage(data_dir: &Path, target: &Path) -> Result<Option<Losses>, StartEr
         .and_then(|()| run_durably(|done| log.purge(applied, done)));
     log.shutdown();
     written?;
-    found.addresses.iter().try_for_each(|addresses| addresses.write(&dir))?;
+    found.addresses.iter().try_for_each(|addresses| addresses.write(dir))?;
     dir.set_identity(identity)?;
-    dir.write_placeholder()?;
-    Ok(Some(losses))
+    Ok(dir.write_placeholder()?)
 }
 
 /// The entries after `applied` that can be read, and the highest term of a vote.
@@ -137,26 +187,72 @@ fn read_log(
     Ok((entries, term))
 }
 
+/// Applies the entries up to the first missing one, and notes the keys that may differ from the original's.
 fn apply_entries(
     store: &mut Store,
     entries: BTreeMap<u64, log::Entry>,
+    salvaged: &Salvaged,
     losses: &mut Losses,
 ) -> Result<(), StartError> {
+    let emptied = BTreeSet::from_iter(salvaged.emptied.iter().map(|(_, key)| key));
+    // Once a comparison may have had another result, all later revisions may differ, and so may each comparison.
+    let mut may_differ = salvaged.unknown_rows > 0;
     for (index, entry) in entries {
         let LogId { term, index: applied } = store.applied();
-        // A later leader has replaced it, by entries that the state has.
+        // A later leader has replaced this entry, by entries that the state has.
         if entry.id.term < term {
             continue;
         }
-        if index > applied + 1 {
-            losses.entries.push(applied + 1..=index - 1);
+        let is_after_gap = index > applied + 1;
+        for request in requests_in(entry.clone()) {
+            let compares = comparisons(&request);
+            may_differ |=
+                compares.iter().any(|(is_of_value, key)| *is_of_value && emptied.contains(key));
+            if is_after_gap || may_differ && !compares.is_empty() {
+                add_written_keys(&request, &mut losses.outdated);
+            }
         }
-        for index in applied + 1..index {
-            store.apply(LogId { term, index }, &[]).map_err(OpenError::from)?;
+        if is_after_gap {
+            losses.entries = Some(applied + 1..=index);
+        } else {
+            replay_entry(store, entry).map_err(StartError::consensus)?;
         }
-        replay_entry(store, entry).map_err(StartError::consensus)?;
     }
     Ok(())
+}
+
+/// The puts, deletions and transactions of an entry.
+fn requests_in(entry: log::Entry) -> impl Iterator<Item = Request> {
+    let batch = match codec::decode_entry(entry).map(|entry| entry.payload) {
+        Ok(Payload::Commands(commands)) => decode_batch(commands.0).ok(),
+        _ => None,
+    };
+    batch.into_iter().flat_map(|batch| batch.commands).filter_map(|command| match command.op? {
+        Op::Put(put) => Some(Request::RequestPut(put)),
+        Op::DeleteRange(delete) => Some(Request::RequestDeleteRange(delete)),
+        Op::Txn(txn) => Some(Request::RequestTxn(txn)),
+        _ => None,
+    })
+}
+
+fn branches(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
+    txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref())
+}
+
+/// The key of each comparison in a request, and whether its value is compared.
+fn comparisons(request: &Request) -> Vec<(bool, &Bytes)> {
+    let Request::RequestTxn(txn) = request else { return Vec::new() };
+    let own = txn.compare.iter().map(|it| (it.target() == CompareTarget::Value, &it.key));
+    own.chain(branches(txn).flat_map(comparisons)).collect()
+}
+
+fn add_written_keys(request: &Request, keys: &mut BTreeSet<(Bytes, Bytes)>) {
+    match request {
+        Request::RequestPut(put) => keys.extend([(put.key.clone(), Bytes::new())]),
+        Request::RequestDeleteRange(it) => keys.extend([(it.key.clone(), it.range_end.clone())]),
+        Request::RequestTxn(txn) => branches(txn).for_each(|it| add_written_keys(it, keys)),
+        _ => {}
+    }
 }
 
 /// Deletes the keys that have no value any more, and compacts the history, which has gaps.

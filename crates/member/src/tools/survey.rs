@@ -77,14 +77,15 @@ pub fn survey(data_dir: &Path) -> Result<Survey, OpenError> {
     let config = NodeConfig::for_tool(data_dir);
     let mut found = gather_member(&config)?;
     let problems = report(&config, &mut found).problems;
-    let is_lost = matches!(
-        plan_offline(&found.facts),
-        Plan::Refuse(
-            Refusal::Diverged
-                | Refusal::Lost(Loss::Fenced, _)
-                | Refusal::Lost(_, Way::Replace | Way::Salvage)
-        )
-    );
+    let is_lost = found.has_bad_block()
+        || matches!(
+            plan_offline(&found.facts),
+            Plan::Refuse(
+                Refusal::Diverged
+                    | Refusal::Lost(Loss::Fenced, _)
+                    | Refusal::Lost(_, Way::Replace | Way::Salvage)
+            )
+        );
     found.facts.flags.force_new_cluster = true;
     let unfit_to_survive = match plan_offline(&found.facts) {
         Plan::Refuse(refusal) => Some(found.refusal(&config, refusal).to_string()),

@@ -56,18 +56,6 @@ pub enum StartError {
         /// URLs in `--initial-advertise-peer-urls`.
         advertised: Vec<String>,
     },
-    /// A first start was interrupted and then repeated with different flags.
-    #[error(
-        "the data directory was prepared for member {stored:x}, but the flags describe member \
-         {described:x}: if a running cluster has added {stored:x}, its leader will call; to make a new \
-         cluster, start with the flags of the first start"
-    )]
-    OtherMember {
-        /// Id in the data directory.
-        stored: u64,
-        /// Id computed from the flags.
-        described: u64,
-    },
     /// openraft rejects the settings, such as an election timeout that does not fit the heartbeat
     /// interval.
     #[error("consensus settings: {0}")]

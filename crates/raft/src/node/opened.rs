@@ -62,6 +62,8 @@ pub struct FirstStart {
     pub identity: Identity,
     /// The known members of the cluster: the initial ones, or those that a running member reported.
     pub members: BTreeMap<u64, Peer>,
+    /// Whether the member founds the cluster, so that its log has the first entry.
+    pub is_founder: bool,
 }
 
 /// The [hooks](crate::hooks) of one member. The functions make theirs once the parts that they need exist.

@@ -1,6 +1,6 @@
-//! Starts the parts of a member whose files are open, and founds a cluster if there is none yet.
+//! Starts the parts of a member whose files are open. The plan of the start has already decided
+//! whether the member founds a cluster: only then does a new log have a first entry.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kelson_storage::Reader;
@@ -12,7 +12,6 @@ use super::opened::{Hooks, Opened};
 use super::{Inner, Node, parts};
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
-use crate::core::types::Peer;
 use crate::membership::sole_voter;
 use crate::requests::proposer::BYTES_IN_FLIGHT;
 use crate::requests::read_index;
@@ -42,11 +41,12 @@ impl Node {
         retention: Retention,
     ) -> Result<(Node, Reader), StartError> {
         let reader = files.reader.clone();
+        let is_founder = first_start.as_ref().is_some_and(|first_start| first_start.is_founder);
         let inner = parts::start(files, &config, retention, first_start, hooks).await?;
         let node = Node { inner: Arc::new(inner) };
         let resumed = tokio::select! {
             biased;
-            resumed = node.inner.bootstrap_or_resume(&config, is_forced) => resumed,
+            resumed = node.inner.resume(&config, is_forced, is_founder) => resumed,
             // Consensus stands still from now on, and `ended` tells the caller why.
             () = Waiting::needed(node.inner.waiting.as_ref()) => Ok(()),
         };
@@ -59,21 +59,13 @@ impl Node {
 }
 
 impl Inner {
-    /// Bootstraps the cluster if there is none. The only voter becomes leader and applies its log.
-    async fn bootstrap_or_resume(
+    /// Starts the elections. The only voter becomes leader and applies its log.
+    async fn resume(
         &self,
         config: &NodeConfig,
         is_forced: bool,
+        is_founder: bool,
     ) -> Result<(), StartError> {
-        let is_initialized = self.raft.is_initialized().await.map_err(StartError::consensus)?;
-        if !is_initialized {
-            let Some(members) = self.initial_members(config) else {
-                // The leader sends the log or a snapshot.
-                self.campaign.start();
-                return Ok(());
-            };
-            self.raft.initialize(members).await.map_err(StartError::consensus)?;
-        }
         let member_id = self.member_id;
         let progress = self.progress.clone();
         let peers = self.peers.clone();
@@ -86,7 +78,7 @@ impl Inner {
             membership.voter_ids().eq([member_id])
         });
         let is_sole_voter = is_sole_voter.await.map_err(StartError::consensus)?;
-        let must_listen = is_sole_voter && is_initialized && !is_forced;
+        let must_listen = is_sole_voter && !is_founder && !is_forced;
         if must_listen && !config.sole_voter_wait.is_zero() {
             let campaign = self.campaign.clone();
             let peers = self.peers.clone();
@@ -104,12 +96,12 @@ impl Inner {
             return Ok(());
         }
         self.campaign.start();
+        if is_sole_voter || is_founder {
+            // There is no leader to disturb, so the member does not wait for the election timeout.
+            self.raft.trigger().elect(false).await.map_err(StartError::consensus)?;
+        }
         if !is_sole_voter {
             return Ok(());
-        }
-        if is_initialized {
-            // The only voter needs no other votes, so it does not wait for the election timeout.
-            self.raft.trigger().elect(false).await.map_err(StartError::consensus)?;
         }
         self.raft
             .wait(None)
@@ -126,26 +118,5 @@ impl Inner {
         // election.
         let led = self.status.clone().wait_for(|status| status.is_leader).await.map(drop);
         led.map_err(StartError::consensus)
-    }
-
-    /// The initial members of a new cluster. `None` if this member belongs to a cluster that
-    /// exists.
-    fn initial_members(&self, config: &NodeConfig) -> Option<BTreeMap<u64, Peer>> {
-        if config.initial_state_existing {
-            return None;
-        }
-        let error = match config.initial_identity_and_members() {
-            Ok((described, members)) if described == self.identity => {
-                return Some(members);
-            }
-            Ok((described, _)) => {
-                StartError::OtherMember { stored: self.member_id, described: described.member_id }
-            }
-            Err(error) => error,
-        };
-        // The flags do not count, because the member has joined a cluster. The operator has to act
-        // only if an interrupted first start was meant to make a new cluster.
-        tracing::warn!(%error, "no leader has contacted this member yet; it waits for one");
-        None
     }
 }

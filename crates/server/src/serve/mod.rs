@@ -144,7 +144,7 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
             return end;
         }
     };
-    repair::note_start(Path::new(&config.data_dir), &set_aside);
+    repair::note_start(&member.app.node, Path::new(&config.data_dir), &set_aside);
     let served = tokio::select! {
         error = server.serve_member(&member, &config) => Err(error),
         signal = signals.received() => Ok(ExitReason::Signal(signal)),

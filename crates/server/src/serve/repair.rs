@@ -3,10 +3,11 @@
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use kelson_raft::Node;
-use kelson_storage::{Addresses, repair};
+use kelson_storage::{Addresses, DataDir, repair};
 
 use super::again::{self, Reason, start_again};
 
@@ -15,6 +16,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// False while a restart for damage has set no state aside. Another one would only loop, whereas a supervisor
 /// backs off.
 static MAY_RESTART: AtomicBool = AtomicBool::new(true);
+
+/// The directory of the running member.
+static DATA_DIR: OnceLock<Weak<DataDir>> = OnceLock::new();
 
 /// The number of states that were set aside before this start.
 pub(super) struct SetAside(Option<usize>);
@@ -29,7 +33,12 @@ impl SetAside {
 pub(super) fn restart_at_damage(data_dir: &Path) -> SetAside {
     MAY_RESTART.store(again::restarted() != Some(Reason::Damage), Ordering::Relaxed);
     kelson_storage::on_damage(|| {
-        if MAY_RESTART.load(Ordering::Relaxed) {
+        if DATA_DIR.get().and_then(Weak::upgrade).is_some_and(|dir| dir.is_displaced()) {
+            // A new start would serve whatever is at that path now.
+            tracing::error!(
+                "the data directory was moved, replaced or removed while this member ran"
+            );
+        } else if MAY_RESTART.load(Ordering::Relaxed) {
             start_again(Reason::Damage, "the state is damaged; starting again to repair it");
         }
     });
@@ -37,11 +46,9 @@ pub(super) fn restart_at_damage(data_dir: &Path) -> SetAside {
 }
 
 /// Call this when the member has started.
-pub(super) fn note_start(data_dir: &Path, before: &SetAside) {
+pub(super) fn note_start(node: &Node, data_dir: &Path, before: &SetAside) {
+    DATA_DIR.get_or_init(|| node.data_dir().as_ref().map(Arc::downgrade).unwrap_or_default());
     MAY_RESTART.fetch_or(SetAside::count(data_dir).0 > before.0, Ordering::Relaxed);
-    if kelson_storage::is_reading_abandoned() {
-        start_again(Reason::Other, "starting again to end the thread that reads the damaged state");
-    }
 }
 
 /// Notes the members outside the state whenever they change, so that a repair finds them.

@@ -8,12 +8,15 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::flock;
 
-use super::pin::{names_file, pin};
-use crate::base::error::{ASK_CHECK, OpenError};
+use super::pin::{mount_root, names_file, pin};
+use crate::base::access::Access;
+use crate::base::error::{ASK_CHECK, OpenError, is_bad_block};
 pub use crate::base::foreign::is_foreign;
 use crate::base::timeout::Timeout;
 
@@ -88,10 +91,14 @@ pub struct DataDir {
     member_dir: PathBuf,
     /// The lock file by the name under which the directory was opened.
     lock_path: PathBuf,
-    /// Holds the lock. The kernel releases it whenever the process ends.
-    lock: File,
-    /// Where the log was when the directory was opened.
-    has_log_beside: bool,
+    /// Holds the lock, which the kernel releases whenever the process ends. A copy of a directory may lack the
+    /// lock file. No process runs in such a directory, and only [`Self::claim`] creates the file.
+    lock: OnceLock<File>,
+    access: Access,
+    /// The source of the mount that contains the directory. Only a pinned directory records it.
+    mount_root: Option<String>,
+    /// Where the log was when the directory was locked or claimed.
+    has_log_beside: AtomicBool,
     storage_uuid: [u8; 16],
     identity: parking_lot::Mutex<Option<Identity>>,
 }
@@ -119,48 +126,101 @@ impl DataDir {
         let member_dir = data_dir.join("member");
         make_dir(data_dir)?;
         make_dir(&member_dir)?;
-        let lock = lock(data_dir, &member_dir)?;
-        let (storage_uuid, identity) = match read_identity(&member_dir)? {
+        let lock = lock(data_dir, create_lock(&member_dir, false)?, Access::Write)?;
+        let identity = match read_identity(&member_dir)? {
             Some(read) => read,
             None => create(&member_dir)?,
         };
-        move_log_into_place(&member_dir)?;
-        let has_log_beside = is_there(&member_dir.join(KELSON_LOG_DIR))?;
-        // A process may have ended after it renamed the identity file but before it synced the
-        // directory.
-        sync_dir(&member_dir)?;
-        let identity = parking_lot::Mutex::new(identity);
+        let dir = Self::new(member_dir, lock.into(), identity, Access::Write)?;
+        dir.claim()?;
+        Ok(dir)
+    }
+
+    /// Locks a directory that has an identity file, and changes nothing in it. With [`Access::Write`], call
+    /// [`Self::claim`] before the first write.
+    ///
+    /// # Errors
+    /// As for [`Self::open`], and `NoMember` if the directory has no member.
+    pub fn inspect(data_dir: &Path, access: Access) -> Result<Self, OpenError> {
+        let member_dir = data_dir.join("member");
+        let path = member_dir.join("lock");
+        let lock = match access.open(&path) {
+            Ok(file) => lock(data_dir, file, access)?.into(),
+            Err(error) if is_absent(&error) => OnceLock::new(),
+            Err(error) => return Err(OpenError::io("open", &path, error)),
+        };
+        match (read_identity(&member_dir)?, Owner::of(data_dir)?) {
+            (Some(identity), _) => Self::new(member_dir, lock, identity, access),
+            (None, Owner::Lost(error)) => Err(error),
+            (None, _) => Err(OpenError::NoMember { path: data_dir.to_owned() }),
+        }
+    }
+
+    fn new(
+        member_dir: PathBuf,
+        lock: OnceLock<File>,
+        (storage_uuid, identity): IdentityFile,
+        access: Access,
+    ) -> Result<Self, OpenError> {
         Ok(Self {
             lock_path: member_dir.join("lock"),
+            has_log_beside: is_there(&member_dir.join(KELSON_LOG_DIR))?.into(),
             member_dir,
             lock,
-            has_log_beside,
+            access,
+            mount_root: None,
             storage_uuid,
-            identity,
+            identity: identity.into(),
         })
     }
 
-    /// As [`Self::lock`], but all paths that it gives follow the locked directory if that is moved. It
-    /// stays open until the process ends. Messages need [`crate::with_real_paths`].
+    /// Prepares the directory for writing. This may rename the directory of the log.
     ///
     /// # Errors
-    /// As [`Self::open`], or the directory has just been replaced.
-    pub fn lock_pinned(path: &Path) -> Result<Self, OpenError> {
-        let opened = Self::lock(path)?;
-        let pinned = pin(&opened.member_dir).and_then(|dir| {
-            match names_file(&dir.join("lock"), &opened.lock)? {
+    /// The directory cannot be written, or another process has claimed it first.
+    pub fn claim(&self) -> Result<(), OpenError> {
+        assert_eq!(self.access, Access::Write, "the directory was locked for reading");
+        if self.lock.get().is_none() {
+            let file = lock(&self.member_dir, create_lock(&self.member_dir, true)?, Access::Write)?;
+            self.lock.get_or_init(|| file);
+        }
+        move_log_into_place(&self.member_dir)?;
+        let has_log_beside = is_there(&self.member_dir.join(KELSON_LOG_DIR))?;
+        self.has_log_beside.store(has_log_beside, Ordering::Relaxed);
+        // A process may have ended after it renamed the identity file but before it synced the
+        // directory.
+        sync_dir(&self.member_dir)
+    }
+
+    /// Whether the directory was locked for reading or for writing.
+    pub fn access(&self) -> Access {
+        self.access
+    }
+
+    /// Makes all paths of this directory follow it if it is moved. The directory stays open until the process
+    /// ends. Messages need [`crate::with_real_paths`].
+    ///
+    /// # Errors
+    /// The directory has just been replaced.
+    pub fn pinned(self) -> Result<Self, OpenError> {
+        let pinned = pin(&self.member_dir).and_then(|dir| {
+            match self.lock.get().map_or(Ok(true), |lock| names_file(&dir.join("lock"), lock))? {
                 true => Ok(dir),
                 false => Err(io::Error::other("it was replaced during the start")),
             }
         });
-        let member_dir =
-            pinned.map_err(|error| OpenError::io("open", &opened.member_dir, error))?;
-        Ok(Self { member_dir, ..opened })
+        let member_dir = pinned.map_err(|error| OpenError::io("open", &self.member_dir, error))?;
+        Ok(Self { mount_root: mount_root(&member_dir), member_dir, ..self })
     }
 
-    /// Whether the path under which this was opened provably names another directory now, or none.
+    /// Whether the next start would provably find another directory under the same path, or none.
     pub fn is_displaced(&self) -> bool {
-        matches!(names_file(&self.lock_path, &self.lock), Ok(false))
+        let is_named = self.lock.get().map(|lock| names_file(&self.lock_path, lock));
+        // A bind mount follows its source, so inside a container only the mount table shows a move on the host.
+        let has_moved = |before: &String| {
+            before != "/" && mount_root(&self.member_dir).is_some_and(|now| now != *before)
+        };
+        matches!(is_named, Some(Ok(false))) || self.mount_root.as_ref().is_some_and(has_moved)
     }
 
     /// Writes `snap/db`, by which installers tell a member from an empty volume. It is no database, so
@@ -194,7 +254,7 @@ impl DataDir {
         let beside = self.member_dir.join(KELSON_LOG_DIR);
         // A guess could name a directory that is missing, and opening the log would create an empty one
         // there.
-        match beside.try_exists().unwrap_or(self.has_log_beside) {
+        match beside.try_exists().unwrap_or(self.has_log_beside.load(Ordering::Relaxed)) {
             true => beside,
             false => self.member_dir.join("wal"),
         }
@@ -213,15 +273,11 @@ impl DataDir {
     /// Like [`DataDir::lock`], but only for a directory that already has a member.
     ///
     /// # Errors
-    /// The same, and `NoMember` if there is no member.
+    /// As for [`Self::inspect`].
     pub fn lock_existing(data_dir: &Path) -> Result<Self, OpenError> {
-        let member_dir = data_dir.join("member");
-        for name in ["identity", "wal", "state"] {
-            if is_there(&member_dir.join(name))? {
-                return Self::lock(data_dir);
-            }
-        }
-        Err(OpenError::NoMember { path: data_dir.to_owned() })
+        let dir = Self::inspect(data_dir, Access::Write)?;
+        dir.claim()?;
+        Ok(dir)
     }
 
     /// The cluster and member that own the directory. `None` until `set_identity` was called once.
@@ -398,14 +454,31 @@ pub fn has_etcd_log(wal_dir: &Path) -> Result<bool, OpenError> {
     }))
 }
 
-fn lock(data_dir: &Path, member_dir: &Path) -> Result<File, OpenError> {
+/// Keeps other processes out of a directory whose identity may be damaged or unreadable, until the result is
+/// dropped. Returns `None` if the lock file is missing or unreadable, because no member can run without it.
+///
+/// # Errors
+/// Another process uses the directory, or the lock file cannot be opened for another reason.
+pub fn lock_unread(data_dir: &Path) -> Result<Option<File>, OpenError> {
+    let path = data_dir.join("member/lock");
+    match Access::Write.open(&path) {
+        Ok(file) => lock(data_dir, file, Access::Write).map(Some),
+        Err(error) if is_absent(&error) || is_bad_block(&error) => Ok(None),
+        Err(error) => Err(OpenError::io("open", &path, error)),
+    }
+}
+
+fn create_lock(member_dir: &Path, must_be_new: bool) -> Result<File, OpenError> {
     let path = member_dir.join("lock");
     let mut options = OpenOptions::new();
-    options.read(true).write(true).create(true).truncate(false).mode(0o600);
-    let file = options.open(&path).map_err(|error| OpenError::io("open", &path, error))?;
+    options.read(true).write(true).create(true).create_new(must_be_new).truncate(false).mode(0o600);
+    options.open(&path).map_err(|error| OpenError::io("open", &path, error))
+}
+
+fn lock(data_dir: &Path, file: File, access: Access) -> Result<File, OpenError> {
     let mut timeout = Timeout::new(LOCK_WAIT_MAX, LOCK_RETRY);
     loop {
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        match flock(&file, access.lock()) {
             Ok(()) => return Ok(file),
             Err(rustix::io::Errno::WOULDBLOCK) if !timeout.is_over() => {
                 std::thread::sleep(LOCK_RETRY);
@@ -413,7 +486,7 @@ fn lock(data_dir: &Path, member_dir: &Path) -> Result<File, OpenError> {
             Err(rustix::io::Errno::WOULDBLOCK) => {
                 return Err(OpenError::Locked { path: data_dir.to_owned() });
             }
-            Err(error) => return Err(OpenError::io("lock", &path, error.into())),
+            Err(error) => return Err(OpenError::io("lock", data_dir, error.into())),
         }
     }
 }

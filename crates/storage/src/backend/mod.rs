@@ -14,6 +14,7 @@ pub(crate) mod marks;
 pub(crate) mod persist;
 pub(crate) mod pin;
 pub(crate) mod pointer;
+pub(crate) mod readable;
 pub(crate) mod recover;
 pub(crate) mod rewrite;
 pub(crate) mod salvage;

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, BufRead, BufReader};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -33,6 +33,21 @@ pub(super) fn names_file(path: &Path, file: &File) -> io::Result<bool> {
         named => named?,
     };
     file.metadata().map(|open| (open.dev(), open.ino()) == (named.dev(), named.ino()))
+}
+
+/// The directory of its file system that the mount containing `dir` shows. For a bind mount, that is the current
+/// path of its source. `None` if `/proc` does not tell.
+pub(super) fn mount_root(dir: &Path) -> Option<String> {
+    let handle = File::open(dir).ok()?;
+    let about = fs::read_to_string(format!("/proc/self/fdinfo/{}", handle.as_raw_fd())).ok()?;
+    let id = about.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim();
+    // A host can have thousands of mounts, so the table is read only up to this one.
+    let table = BufReader::new(File::open("/proc/self/mountinfo").ok()?);
+    table.split(b'\n').map_while(Result::ok).find_map(|line| {
+        let line = String::from_utf8_lossy(&line);
+        let mut fields = line.split(' ');
+        (fields.next()? == id).then(|| fields.nth(2).map(str::to_owned))?
+    })
 }
 
 /// A message with the paths that the operator knows in the place of pinned ones.

@@ -1,19 +1,16 @@
 //! Copies what can be read of a damaged state into a new one, for an operator who has no sound copy. The
 //! damaged files stay as they are.
 
-use std::collections::BTreeSet;
 use std::io;
-use std::ops::{Bound, Range};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
 use super::copy::DatabaseCopy;
 use super::dir::make_dir;
-use super::engine::mend::copy_mended;
-use super::engine::sled::{SledBackend, leaf_keys};
-use super::engine::watchdog::Watchdog;
-use super::engine::{Backend, EngineError, Pair};
+use super::engine::read_only::{OnDamage, ReadOnlyTree, RestOfLeaf};
+use super::engine::{Backend, EngineError, Pair, Stored};
 use super::generation::{StateDir, current_generation, first_generation, make_current, sync_tree};
 use super::keys::{self, Tables, Tally};
 use super::recover::all_generations;
@@ -34,7 +31,7 @@ pub struct Salvaged {
     /// The revision and the key of each row whose value is lost. The copy has it with an empty value, so that
     /// later entries of the log find its revisions.
     pub emptied: Vec<(i64, Bytes)>,
-    /// The number of rows of which not even the key is known.
+    /// At least this many rows are lost together with their keys.
     pub unknown_rows: u64,
     /// The revisions before and after each run of those rows; `None` if no row follows.
     pub gaps: Vec<(i64, Option<i64>)>,
@@ -54,18 +51,19 @@ pub fn salvage_state(from: &Path, to: &Path) -> Result<Option<Salvaged>, OpenErr
     let Some(damaged) = generation(&state_dir(from))? else { return Ok(None) };
     let target = state_dir(to);
     make_dir(&target.path)?;
-    let scratch = tempfile::tempdir_in(to).map_err(|error| OpenError::io("write in", to, error))?;
     let dir = first_generation(&target);
     let unwritten = |error| OpenError::io("write", &dir, io::Error::other(error));
     let open = || Database::open(&dir, CACHE_BYTES);
     let mut copy = DatabaseCopy::begin(open, WRITTEN_BYTES).map_err(unwritten)?;
     let mut reading = Reading::new(&damaged);
-    reading.read_all(scratch.path(), &mut |pairs| copy.put(pairs).map_err(unwritten))?;
-    let Reading { mut waiting, tables, tally, mut salvaged, .. } = reading;
+    reading.read_all(&mut |pairs| copy.put(pairs).map_err(unwritten))?;
+    let Reading { mut waiting, tables, tally, found, mut salvaged, .. } = reading;
     if tables.schema.is_none_or(|schema| schema > keys::SCHEMA_WITHIN_ENTRY) {
         return Err(lost_tables(&damaged, "it has no checkpoint of a known format"));
     }
-    salvaged.unknown_rows = tables.tally.rows.saturating_sub(tally.rows);
+    // An outdated leaf can hide missing rows behind rows that a compaction had removed.
+    let differs = found != tables.tally;
+    salvaged.unknown_rows = tables.tally.rows.saturating_sub(tally.rows).max(differs.into());
     waiting.extend(keys::encode_tables(&tables));
     waiting.extend(keys::encode_checkpoint(tables.applied, tables.hash_chain(), tally));
     copy.put(waiting).and_then(|()| copy.close()).map_err(unwritten)?;
@@ -105,11 +103,12 @@ struct Reading<'a> {
     waiting: Vec<Pair>,
     waiting_bytes: usize,
     tables: Tables,
+    /// The rows of the copy.
     tally: Tally,
+    /// The same rows as the damaged tree has them.
+    found: Tally,
     /// See `keys::unfinished_rows`.
     unfinished: Range<Vec<u8>>,
-    /// The last key that was read.
-    last: Vec<u8>,
     revision: i64,
     salvaged: Salvaged,
 }
@@ -123,17 +122,16 @@ impl<'a> Reading<'a> {
             waiting_bytes: 0,
             tables: Tables::default(),
             tally: Tally::default(),
+            found: Tally::default(),
             unfinished: Range::default(),
-            last: Vec::new(),
             revision: 0,
             salvaged: Salvaged::default(),
         }
     }
 
-    /// After a damaged leaf, goes on with the next one that the files have.
+    /// After a damaged leaf, continues with the next leaf.
     fn read_all(
         &mut self,
-        scratch: &Path,
         write: &mut dyn FnMut(Vec<Pair>) -> Result<(), OpenError>,
     ) -> Result<(), OpenError> {
         let dir = self.dir;
@@ -141,51 +139,32 @@ impl<'a> Reading<'a> {
             StateError::Damaged { reason, .. } => lost_tables(dir, reason),
             unread => unread.into(),
         };
-        let unread = |error| OpenError::unread("read", dir, error);
-        let watchdog = Watchdog::of_disk(scratch).map_err(unread)?;
-        let mended = scratch.join("mended");
-        copy_mended(dir, &mended).map_err(|error| OpenError::io("copy", dir, error))?;
-        let mut leaves: Option<BTreeSet<Vec<u8>>> = None;
-        let mut from = Vec::new();
-        let mut attempt = 0;
-        let mut tree = SledBackend::open_through(&mended, &scratch.join("0")).map_err(failed)?;
-        let tally = watchdog.watch("get", || tree.get(keys::TALLY)).map_err(failed)?;
-        self.unfinished = keys::unfinished_rows(tally);
-        loop {
-            let mut taken = Ok(());
-            let mut is_full = false;
-            let mut take = |key: super::engine::Stored, stored: super::engine::Stored| {
-                taken = self.take(&key, &stored);
-                is_full = self.waiting.len() >= STEP_PAIRS || self.waiting_bytes >= STEP_BYTES;
-                taken.is_ok() && !is_full
-            };
-            let scanned = watchdog.watch("scan", || tree.scan_from(&from, &mut take));
-            taken?;
-            from = from.max([&self.last[..], &[0]].concat());
-            match scanned {
-                Ok(()) if is_full => {
-                    self.waiting_bytes = 0;
-                    write(std::mem::take(&mut self.waiting))?;
+        let mut tree = ReadOnlyTree::open(dir, OnDamage::Mend).map_err(failed)?;
+        self.unfinished = keys::unfinished_rows(tree.get(keys::TALLY).map_err(failed)?);
+        let mut from = Some(Stored::default());
+        while let Some(key) = from {
+            from = match tree.rest_of_leaf(&key) {
+                Ok(RestOfLeaf { pairs, next }) => {
+                    for (key, stored) in pairs {
+                        self.take(&key, &stored)?;
+                        if self.waiting.len() >= STEP_PAIRS || self.waiting_bytes >= STEP_BYTES {
+                            self.waiting_bytes = 0;
+                            write(std::mem::take(&mut self.waiting))?;
+                        }
+                    }
+                    next
                 }
-                Ok(()) => return Ok(()),
                 Err(error) if error.os_error().is_some() => return Err(failed(error)),
                 Err(error) => {
-                    let leaves = match &mut leaves {
-                        Some(leaves) => leaves,
-                        none => none.insert(leaf_keys(&mended).map_err(unread)?),
-                    };
-                    let later = (Bound::Excluded(&from), Bound::Unbounded);
-                    // A leaf of tables that lay before the next one would be passed over unseen.
-                    let next = leaves.range::<Vec<u8>, _>(later).next();
-                    let next = next.filter(|next| **next <= keys::tables_range().start);
-                    from = next.ok_or_else(|| failed(error))?.clone();
                     self.begin_gap();
-                    attempt += 1;
-                    let through = scratch.join(attempt.to_string());
-                    tree = SledBackend::open_through(&mended, &through).map_err(failed)?;
+                    // The tables follow the rows, and no part of the tables may be skipped.
+                    let next =
+                        tree.next_leaf(&key).filter(|it| **it <= *keys::tables_range().start);
+                    Some(next.ok_or_else(|| failed(error))?)
                 }
-            }
+            };
         }
+        Ok(())
     }
 
     fn begin_gap(&mut self) {
@@ -195,8 +174,7 @@ impl<'a> Reading<'a> {
     }
 
     fn take(&mut self, key: &[u8], stored: &[u8]) -> Result<(), OpenError> {
-        key.clone_into(&mut self.last);
-        if keys::is_file(key) || self.unfinished.contains(&self.last) {
+        if keys::is_file(key) || self.unfinished.contains(&key.to_vec()) {
             return Ok(());
         }
         if !keys::is_row(key) {
@@ -213,6 +191,7 @@ impl<'a> Reading<'a> {
                     return Ok(());
                 }
             };
+        self.found.add(key, stored);
         self.revision = row.key.main;
         if let Some((_, end @ None)) = self.salvaged.gaps.last_mut() {
             *end = Some(self.revision);

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
+
 use super::types::Fatal;
 
 /// The advice for damage whose way out depends on the other files of the member.
@@ -99,10 +101,23 @@ pub enum OpenError {
     },
 }
 
-fn remedy(error: &io::Error) -> &'static str {
+/// Whether the disk or the file system has lost the requested bytes. Any other error says nothing about a file.
+#[must_use]
+pub fn is_bad_block(error: &io::Error) -> bool {
+    // ext4 and XFS report a checksum mismatch as `EBADMSG`, and a corrupt structure as `EUCLEAN`.
+    matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))
+}
+
+/// What the operator can do about a file that the system cannot read.
+pub(crate) fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::PermissionDenied => {
             "give the data directory to the user that runs Kelson (`chown -R`), and start again"
+        }
+        _ if is_bad_block(error) => {
+            "check the disk, and start again; if the error remains, replace this member with `kelson \
+             recover --rejoin`; if no other member is sound, restore a backup, or run `kelson recover \
+             --survivor --skip-damaged`"
         }
         _ => {
             "start again once this is fixed, and replace this member only if the disk itself is broken"

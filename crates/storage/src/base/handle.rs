@@ -11,6 +11,7 @@ use rustix::fs::{OFlags, fcntl_setfl, fstatfs};
 use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
 use rustix::process::{Resource, getrlimit};
 
+use super::access::Access;
 use super::blocking::blocking;
 
 const LIMIT_DIVISOR: u64 = 32;
@@ -28,6 +29,7 @@ pub fn open_value_files_max(limit: u64) -> u64 {
 /// A file that exists.
 pub(crate) struct Handle {
     file: OnceLock<File>,
+    access: Access,
     /// No read waits, because there is no disk.
     is_on_tmpfs: bool,
     /// The file system cannot say whether a read would wait, as overlayfs, ZFS and FUSE.
@@ -43,10 +45,14 @@ pub(crate) enum Wait {
 }
 
 impl Handle {
-    pub(crate) fn new(file: File) -> Self {
+    pub(crate) fn new(file: File, access: Access) -> Self {
         let is_on_tmpfs = fstatfs(&file).is_ok_and(|stat| i128::from(stat.f_type) == TMPFS);
-        let handle =
-            Self { file: OnceLock::new(), is_on_tmpfs, lacks_nowait: AtomicBool::new(false) };
+        let handle = Self {
+            file: OnceLock::new(),
+            access,
+            is_on_tmpfs,
+            lacks_nowait: AtomicBool::new(false),
+        };
         handle.keep_if_room(file);
         handle
     }
@@ -68,7 +74,7 @@ impl Handle {
         if let Some(file) = self.file.get() {
             return work(file);
         }
-        let file = File::options().read(true).write(true).open(path)?;
+        let file = self.access.open(path)?;
         let result = work(&file);
         self.keep_if_room(file);
         result

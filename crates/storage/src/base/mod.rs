@@ -1,6 +1,7 @@
 //! What all other modules use: data types, rows, options, errors, time limits, histograms, and
 //! failpoints.
 
+pub(crate) mod access;
 pub(crate) mod address;
 pub(crate) mod blocking;
 pub(crate) mod compressed;

@@ -6,6 +6,7 @@ use super::ReceivedState;
 use crate::backend::generation::make_current;
 use crate::backend::persist::Persister;
 use crate::backend::recover;
+use crate::backend::values::Database;
 use crate::base::failpoint;
 use crate::base::types::Fatal;
 use crate::mvcc::load::{Loader, RowRun};
@@ -43,6 +44,9 @@ impl Store {
             let (dir, backend, tables) =
                 recover::load(&draft.dir, draft.state_dir.cache_bytes, RowRun::new, add)
                     .map_err(|error| Fatal(error.to_string()))?;
+            backend.close();
+            let backend = Database::open_checked(&dir, draft.state_dir.cache_bytes)
+                .map_err(|error| Fatal(error.to_string()))?;
             let loaded = loader.finish(tables);
             let start = loaded.persister_start(dir, state.persister().progress());
             let persister =

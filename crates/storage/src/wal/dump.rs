@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::base::types::LogId;
 
-use super::disk::{Disk, RealDisk};
+use super::disk::{Disk, ReadOnlyDisk};
 use super::record::{ALIGN, ChecksumSeed, Record, RecordType, decode, record_bytes};
 use super::recovery::{LoadedSegment, load_any, segment_numbers};
 use super::segment::{SEGMENT_HEADER, parse_segment_name, segment_path};
@@ -36,7 +36,7 @@ impl LogOptions {
     /// segment with a valid header names the owner.
     pub fn of_existing(dir: &Path) -> LogOptions {
         let sequences = list(dir).unwrap_or_default();
-        let read = |sequence| load_any(&RealDisk, dir, sequence).ok();
+        let read = |sequence| load_any(&ReadOnlyDisk, dir, sequence).ok();
         let first = sequences.into_iter().find_map(read);
         LogOptions::new(dir, first.map_or([0; 16], |loaded| loaded.header.identity))
     }
@@ -67,7 +67,7 @@ pub fn dump(dir: &Path, each: &mut dyn FnMut(DumpedRecord)) -> Result<(), LogErr
 
 /// Returns the numbers of all segments in order.
 fn list(dir: &Path) -> Result<Vec<u64>, LogError> {
-    let names = RealDisk.list(dir).map_err(|error| LogError::io("list", dir, error))?;
+    let names = ReadOnlyDisk.list(dir).map_err(|error| LogError::io("list", dir, error))?;
     segment_numbers(dir, &names)
 }
 
@@ -81,7 +81,7 @@ fn dump_segment(
     is_newest: bool,
     each: &mut dyn FnMut(DumpedRecord),
 ) -> Result<(), LogError> {
-    let loaded = load_any(&RealDisk, dir, sequence)?;
+    let loaded = load_any(&ReadOnlyDisk, dir, sequence)?;
     let end = print_records(&loaded, each)?;
     if !end.closed && !is_newest {
         let reason = "a record is bad, and later segments follow";
@@ -137,7 +137,7 @@ pub fn dump_readable(
     each: &mut dyn FnMut(DumpedRecord),
 ) -> Result<(), LogError> {
     let dir = options.dir.as_path();
-    let names = match RealDisk.list(dir) {
+    let names = match ReadOnlyDisk.list(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
         listed => listed.map_err(|error| LogError::io("list", dir, error))?,
     };

@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 
 use crate::base::types::LogId;
 
+use crate::base::error::remedy;
+
 /// Why the log refused an operation.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// A file operation failed.
-    #[error(
-        "cannot {action} {}: {source}; no entry was deleted: repair this and start the member again; \
-         replace the member only if the disk itself is broken", path.display()
-    )]
+    #[error("cannot {action} {}: {source}; no entry was deleted: {}", path.display(), remedy(source))]
     Io {
         /// The operation that failed.
         action: &'static str,

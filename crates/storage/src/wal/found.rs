@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::disk::{Disk, RealDisk};
+use super::disk::{Disk, ReadOnlyDisk};
 use super::memory::FileRun;
 use super::recovery::{AcceptedLog, accept};
 use super::{Entry, LogError, LogOptions};
@@ -42,6 +42,12 @@ impl FoundLog {
         Ok(Self { options, disk, accepted })
     }
 
+    /// The directory from which it was read.
+    #[must_use]
+    pub fn dir(&self) -> &std::path::Path {
+        &self.options.dir
+    }
+
     /// Its vote and its ends.
     #[must_use]
     pub fn summary(&self) -> LogSummary {
@@ -54,10 +60,13 @@ impl FoundLog {
         }
     }
 
-    /// The entries after an index that are not purged, newest first. Blocks.
-    pub fn entries_back_to(&self, after: u64) -> impl Iterator<Item = Result<Entry, LogError>> {
+    /// The entries after an index that are not purged. Blocks.
+    pub fn entries_after(
+        &self,
+        after: u64,
+    ) -> impl DoubleEndedIterator<Item = Result<Entry, LogError>> {
         let LogSummary { purged, last, .. } = self.summary();
-        (after.max(purged.index) + 1..=last.index).rev().map(|from| {
+        (after.max(purged.index) + 1..=last.index).map(|from| {
             let segments = self.accepted.iter().flat_map(|accepted| &accepted.log.segments);
             let found = segments.rev().find_map(|it| Some((it, it.location(from)?)));
             let (segment, location) = found.expect("an accepted log has no gap");
@@ -78,5 +87,5 @@ impl FoundLog {
 /// # Errors
 /// As there.
 pub fn verify(options: &LogOptions) -> Result<LogSummary, LogError> {
-    Ok(FoundLog::read(options.clone(), Arc::new(RealDisk))?.summary())
+    Ok(FoundLog::read(options.clone(), Arc::new(ReadOnlyDisk))?.summary())
 }

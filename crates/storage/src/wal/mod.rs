@@ -48,7 +48,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 pub use copy::LogCopy;
-pub use disk::{Disk, LogFile, RealDisk};
+pub use disk::{Disk, LogFile, ReadOnlyDisk, RealDisk};
 pub use dump::{DumpedRecord, dump, dump_readable};
 pub use durable::{DurableIndex, DurableIndexPublisher};
 pub use error::LogError;

@@ -1,11 +1,14 @@
 //! What installers, restore scripts and file servers do to a data directory.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use kelson_api::etcdserverpb as pb;
+use kelson_testkit::cluster::Cluster;
 use kelson_testkit::eventually;
-use kelson_tests::tools::files;
+use kelson_tests::binaries::kelson_binary;
+use kelson_tests::tools::{self, files};
 use kelson_tests::{run, start};
 use pb::maintenance_client::MaintenanceClient;
 
@@ -36,6 +39,54 @@ fn a_member_ends_without_touching_the_directory_that_takes_its_place() {
     fs::remove_dir_all(&member).expect("removed");
     cluster.resume(0);
     assert!(!cluster.wait_end(0).success() && !member.exists());
+}
+
+/// The failed checkpoint looks like damage, but a restart would find an empty directory.
+#[test]
+fn a_lone_member_whose_files_are_removed_under_writes_serves_no_empty_store() {
+    let mut cluster = start::cluster(1, &["--backend-batch-interval=1ms"]);
+    ctl(&cluster, 0, "put key value");
+    let member = cluster.data_dir(0).join("member");
+    std::thread::scope(|scope| {
+        let put =
+            || tools::kelson_at(&cluster.endpoint(0), &format!("put long {}", "v".repeat(9000)));
+        scope.spawn(put);
+        eventually("the files are removed", || fs::remove_dir_all(&member).is_ok());
+        put();
+    });
+    assert!(!cluster.wait_end(0).success() && !member.join("identity").exists());
+
+    // The files may also vanish while the process replaces itself.
+    let script = r#"KELSON_RESTARTED="$$ Damage kelson" exec "$@""#;
+    let (binary, peer) = (kelson_binary().display().to_string(), cluster.peer_url(0));
+    let client = cluster.endpoint(0);
+    let flags = format!(
+        "--listen-client-urls={client} --advertise-client-urls={client} --listen-peer-urls={peer} {} {}",
+        cluster.data_flag(0),
+        cluster.identity_flags(0).join(" ")
+    );
+    let words = ["20", "sh", "-c", script, "sh", &binary].into_iter().chain(flags.split(' '));
+    tools::assert_contains(tools::run(Path::new("timeout"), words).failure(1), "moved or removed");
+}
+
+/// A bind mount follows its source, so the path in the container still names the member's own files. Needs root.
+#[test]
+fn a_member_in_a_container_ends_when_its_volume_is_moved_on_the_host() {
+    let mut cluster = Cluster::reserved(&kelson_binary(), 1);
+    let (volume, wrapper) = (cluster.dir().join("volume"), cluster.dir().join("container"));
+    let [source, target, binary] =
+        [&volume, &cluster.data_dir(0), &kelson_binary()].map(|path| path.display().to_string());
+    let inside = format!(r#"mount --bind {source} {target} && exec {binary} "$@""#);
+    let script = format!(
+        "#!/bin/sh\nmkdir -p {source} {target}\nexec unshare -m sh -c '{inside}' sh \"$@\"\n"
+    );
+    fs::write(&wrapper, script).expect("writes");
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).expect("it may run");
+    cluster.become_of(&wrapper);
+    cluster.bootstrap(&[]);
+    ctl(&cluster, 0, "put key value");
+    fs::rename(&volume, cluster.dir().join("moved")).expect("moves");
+    ends_with(&mut cluster, 0, "moved, replaced or removed");
 }
 
 fn add_foreign_folders(dir: &Path) {

@@ -49,7 +49,11 @@ async fn open(config: &NodeConfig) -> Result<Opened, String> {
     let first_start = opened.first_start.map(|first| {
         let members = first.members.into_iter();
         let members = members.map(|(id, it)| (id, Peer { name: it.name, peer_urls: it.peer_urls }));
-        FirstStart { identity: first.identity, members: members.collect() }
+        FirstStart {
+            identity: first.identity,
+            members: members.collect(),
+            is_founder: first.is_founder,
+        }
     });
     let files = opened.files;
     let files = OpenedFiles {

@@ -1,12 +1,13 @@
 //! The embedded database as a trait: an ordered map of byte strings, whose writes become durable
 //! together at `flush`.
 //!
-//! Members use sled. Tests use an in-memory implementation that can lose power and fail on demand.
+//! Members use sled. Checks and tools read its files without sled, so that nothing changes. Tests use an in-memory implementation that can lose power and fail on demand.
 //! Only this module calls sled, and nothing in it interprets keys or values.
 
 #[cfg(test)]
 pub(crate) mod faulty;
-pub(crate) mod mend;
+pub(crate) mod format;
+pub(crate) mod read_only;
 pub(crate) mod sled;
 pub(crate) mod watchdog;
 

@@ -17,10 +17,9 @@
 //!   may hang. This is safe: sled syncs slabs before the metadata that refers to them, and opening
 //!   writes and syncs all metadata again.
 
-use std::collections::BTreeSet;
 use std::error::Error as _;
 use std::fs;
-use std::io::{self, Read};
+use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -57,9 +56,9 @@ const ZSTD_LEVEL: i32 = 1;
 const START_THREADS: &str = "start threads";
 
 /// Longest wait for the lock of a database.
-const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
+pub(super) const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Pause between two attempts to get the lock.
-const LOCK_RETRY: Duration = Duration::from_millis(10);
+pub(super) const LOCK_RETRY: Duration = Duration::from_millis(10);
 
 /// A handle to one sled database.
 pub(crate) struct SledBackend {
@@ -118,22 +117,6 @@ fn start_thread_pool() -> Result<(), EngineError> {
     refusal.map_or(Ok(()), |cause| Err(EngineError { doing: START_THREADS, cause }))
 }
 
-/// Fails if a file of the existing database in `path` is missing that sled would silently
-/// recreate. Slabs may be missing, because some tools copy no empty files; the rows of a lost one are
-/// missed when the database is read.
-pub(crate) fn check_files(path: &Path) -> Result<(), EngineError> {
-    let missing = |cause: String| Err(EngineError { doing: "open", cause });
-    let settings = path.join("durability_cookie");
-    if !settings.try_exists().map_err(|error| unread(&settings, &error))? {
-        return missing(format!("{} is missing", settings.display()));
-    }
-    let metadata = path.join("metadata");
-    if !file_names(&metadata)?.iter().any(|name| parse_number(name, "snapshot_").is_some()) {
-        return missing(format!("the snapshot is missing in {}", metadata.display()));
-    }
-    file_names(&path.join("slabs")).map(drop)
-}
-
 /// The files that hold the leaves of the database in `path`, each with the size of its slots.
 pub(super) fn slabs(path: &Path) -> impl Iterator<Item = (u64, fs::DirEntry)> {
     let entries = fs::read_dir(path.join("slabs")).into_iter().flatten().flatten();
@@ -152,13 +135,13 @@ pub(crate) fn tree_size(path: &Path) -> (u64, u64) {
     (bytes, slots)
 }
 
-fn file_names(dir: &Path) -> Result<Vec<String>, EngineError> {
+pub(super) fn file_names(dir: &Path) -> Result<Vec<String>, EngineError> {
     let entries = fs::read_dir(dir).map_err(|error| unread(dir, &error))?;
     let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into());
     entries.map(name).collect::<io::Result<_>>().map_err(|error| unread(dir, &error))
 }
 
-fn unread(path: &Path, error: &io::Error) -> EngineError {
+pub(super) fn unread(path: &Path, error: &io::Error) -> EngineError {
     EngineError { doing: "open", cause: format!("{}: {error}", path.display()) }
 }
 
@@ -296,7 +279,15 @@ impl Backend for SledBackend {
         _: Values,
         each: &mut dyn FnMut(Stored, Stored) -> bool,
     ) -> Result<(), EngineError> {
-        self.scan_from(&[], each)
+        self.run("scan", |db| {
+            for pair in db.iter() {
+                let (key, value) = pair?;
+                if !each(key, value) {
+                    break;
+                }
+            }
+            Ok(())
+        })
     }
 
     fn reader(&self) -> Box<dyn Backend> {
@@ -339,65 +330,6 @@ fn is_busy(error: &EngineError) -> bool {
     let is_task_limit = error.doing == START_THREADS || error.cause.contains("spawn");
     let would_block = ["temporarily unavailable", "WouldBlock"].map(|it| error.cause.contains(it));
     would_block.contains(&true) && !is_task_limit
-}
-
-/// A key from which each leaf in the files of the database in `path` can be read, in order. Some are
-/// those of leaves that have been replaced.
-pub(crate) fn leaf_keys(path: &Path) -> io::Result<BTreeSet<Vec<u8>>> {
-    const KEY_BYTES_MAX: u64 = 64 << 10;
-    // A slot begins with a compressed leaf, and that with the length and the bytes of its lowest key.
-    let lowest_key = |slot: &[u8]| {
-        let mut leaf = zstd::stream::read::Decoder::with_buffer(slot).ok()?.single_frame();
-        let mut len = [0; 8];
-        leaf.read_exact(&mut len).ok()?;
-        let mut key = vec![0; u64::from_le_bytes(len).min(KEY_BYTES_MAX) as usize];
-        leaf.read_exact(&mut key).ok().map(|()| key)
-    };
-    let mut keys = BTreeSet::new();
-    for (slot_bytes, slab) in slabs(path) {
-        let mut file = fs::File::open(slab.path())?;
-        for _ in 0..file.metadata()?.len().checked_div(slot_bytes).unwrap_or(0) {
-            let mut slot = vec![0; slot_bytes as usize];
-            file.read_exact(&mut slot)?;
-            keys.extend(lowest_key(&slot));
-        }
-    }
-    Ok(keys)
-}
-
-impl SledBackend {
-    /// Opens the leaves of the database in `path` through `scratch`, a new directory. A handle that has met
-    /// damage reads nothing more and keeps its lock, so each further attempt needs another directory.
-    pub(crate) fn open_through(path: &Path, scratch: &Path) -> Result<Self, EngineError> {
-        let metadata = path.join("metadata");
-        let names = file_names(&metadata)?;
-        let prepare = || {
-            fs::create_dir_all(scratch.join("metadata"))?;
-            for name in names.iter().filter(|name| metadata.join(name).is_file()) {
-                fs::copy(metadata.join(name), scratch.join("metadata").join(name))?;
-            }
-            std::os::unix::fs::symlink(path.join("slabs").canonicalize()?, scratch.join("slabs"))
-        };
-        prepare().map_err(|error| unread(path, &error))?;
-        Self::open(scratch, 16 << 20)
-    }
-
-    /// Calls `each` for the pairs from a key on, until it returns false.
-    pub(crate) fn scan_from(
-        &mut self,
-        from: &[u8],
-        each: &mut dyn FnMut(Stored, Stored) -> bool,
-    ) -> Result<(), EngineError> {
-        self.run("scan", |db| {
-            for pair in db.range(from..) {
-                let (key, value) = pair?;
-                if !each(key, value) {
-                    break;
-                }
-            }
-            Ok(())
-        })
-    }
 }
 
 #[cfg(test)]

@@ -26,10 +26,10 @@ use crate::backend::state_error::{StateError, damaged};
 use crate::backend::values::Database;
 use crate::base::error::OpenError;
 use crate::base::types::{Fatal, HashChain, LogId};
+pub use reading::Checkpoint;
 pub(crate) use reading::OpenedGeneration;
 use reading::read_back;
 pub(crate) use reading::{Advance, Prepare, are_few, load};
-pub use reading::{Checkpoint, is_reading_abandoned};
 
 /// The name of a damaged state in `member`, before its number.
 pub(crate) const SET_ASIDE: &str = "state.bad-";
@@ -48,6 +48,17 @@ pub(crate) struct RecoveredState<L> {
 }
 
 impl<L> RecoveredState<L> {
+    /// Replaces the read-only database of the check by one that writes.
+    ///
+    /// # Errors
+    /// The files cannot be opened for writing.
+    pub(crate) fn into_writable(self, state_dir: &StateDir) -> Result<Self, OpenError> {
+        self.backend.close();
+        let backend = Database::open_checked(&self.dir, state_dir.cache_bytes);
+        let backend = backend.map_err(|error| StateError::of_engine(&self.dir, &error))?;
+        Ok(Self { backend, ..self })
+    }
+
     /// Removes the rows of an entry that was written in part; the log has that entry. Until the last step, each
     /// flush leaves a state that reads the same.
     ///

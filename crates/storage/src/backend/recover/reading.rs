@@ -1,23 +1,20 @@
-//! Reads a whole generation and checks each pair. One thread reads the pairs, because a read of a
-//! damaged tree may never end, and a disk may hang. Others check the rows and prepare them for the
-//! caller. The files change only as sled changes them when it opens a database.
+//! Reads a whole generation and checks each pair, without changing a file. One thread reads the pairs, because
+//! a disk may hang. Other threads check the rows and prepare them for the caller.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use procfs::process::Process;
-use rustix::thread::Pid;
 
-use crate::backend::engine::sled::{check_files, open_waiting_for_lock};
+use crate::backend::engine::read_only::{OnDamage, ReadOnlyTree};
 use crate::backend::engine::{Backend, EngineError, Stored, Values};
 use crate::backend::keys::{self, RowRef, SCHEMA_WITHIN_ENTRY, Tables, Tally};
 use crate::backend::state_error::StateError;
 use crate::backend::values::Database;
+use crate::base::access::Access;
 use crate::base::timeout::Timeout;
 use crate::base::types::{Fatal, LogId};
 
@@ -37,22 +34,10 @@ const SKIPPED_CACHES: u64 = 4;
 const PREPARING_MAX: usize = 4;
 /// Longest time without a message, because a disk may hang.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// CPU time that the reading thread may use without sending a chunk. This limit does not depend on
-/// the speed of the disk or the size of the state. With some kinds of damage, sled searches forever
-/// for a page that another page has replaced. A chunk normally takes milliseconds, or about a
-/// second if a leaf has the largest possible values.
-const CPU_TIME_MAX: Duration = Duration::from_secs(10);
-/// Time between two checks of these limits.
+/// Time between two checks of that limit.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-static IS_ABANDONED: AtomicBool = AtomicBool::new(false);
-
-/// Whether this process has left a thread behind that reads a damaged state without end.
-#[must_use]
-pub fn is_reading_abandoned() -> bool {
-    IS_ABANDONED.load(Ordering::Relaxed)
-}
-
+/// The directory of a generation, its database, and its tables.
 pub(crate) type OpenedGeneration = (PathBuf, Box<dyn Backend>, Tables);
 
 /// Makes something from neighboring rows, in revision order. Several threads call it.
@@ -85,8 +70,6 @@ struct Chunk {
 
 /// A message to the caller.
 enum Message<P> {
-    /// The database is open, and the thread with this ID reads it.
-    Started(Pid),
     /// It comes first, because a start needs it also of a damaged state.
     Checkpoint(Checkpoint),
     Part(usize, Part<P>),
@@ -117,7 +100,7 @@ pub(crate) fn load<P: Send + 'static>(
     read_with(1, dir, cache_bytes, Values::Skip, prepare, take, &mut None).map_err(failed)
 }
 
-/// Reads a whole generation on separate threads. They are abandoned if they do not finish. `take`
+/// Reads a whole generation on separate threads, and returns a read-only database. The threads are abandoned if they do not finish. `take`
 /// gets what `prepare` has made, in revision order. Values are read despite `Skip` if they are few or
 /// suspect; the caller must check those that were skipped. `checkpoint` is set as soon as it is known.
 pub(super) fn read_back<P: Send + 'static>(
@@ -157,11 +140,8 @@ fn read_with<P: Send + 'static>(
     drop(chunks);
     let path = dir.to_owned();
     let read = move || {
-        // The check must come first, because opening the database creates missing files.
-        let opened = check_files(&path).and_then(|()| open_waiting_for_lock(&path, cache_bytes));
-        let message = match opened {
+        let message = match ReadOnlyTree::open(&path, OnDamage::Stop) {
             Ok(mut backend) => {
-                let _ = out.send(Message::Started(rustix::thread::gettid()));
                 if let Some(checkpoint) = checkpoint_of(&mut backend) {
                     let _ = out.send(Message::Checkpoint(checkpoint));
                 }
@@ -186,9 +166,6 @@ fn take_parts<P>(
     take: &mut dyn FnMut(Advance, P) -> Result<(), Fatal>,
     checkpoint: &mut Option<Checkpoint>,
 ) -> Result<OpenedGeneration, StateError> {
-    let mut thread = None;
-    // CPU time of the thread at the first timeout since the last message.
-    let mut cpu_time_before = None;
     let mut timeout = Timeout::new(SILENCE_MAX, CHECK_EVERY);
     // Parts that came before an earlier one.
     let mut waiting = BTreeMap::new();
@@ -215,22 +192,13 @@ fn take_parts<P>(
         }
         match messages.recv_timeout(CHECK_EVERY) {
             Err(RecvTimeoutError::Timeout) => {
-                let cpu_time = thread.and_then(thread_cpu_time);
-                if let (Some(now), Some(before)) = (cpu_time, cpu_time_before)
-                    && now.saturating_sub(before) > CPU_TIME_MAX
-                {
-                    IS_ABANDONED.store(true, Ordering::Relaxed);
-                    return Err(StateError::damaged(dir, "reading it makes no progress"));
-                }
                 if timeout.is_over() {
                     // A disk that hangs says nothing about the files.
                     let silence = std::io::Error::other("reading it takes too long");
                     return Err(StateError::unread(dir, silence));
                 }
-                cpu_time_before = cpu_time_before.or(cpu_time);
                 continue;
             }
-            Ok(Message::Started(id)) => thread = Some(id),
             Ok(Message::Checkpoint(read)) => *checkpoint = Some(read),
             Ok(Message::Part(number, part)) => drop(waiting.insert(number, part)),
             Ok(Message::Read(backend, tables, chunks)) => read = Some((backend, tables, chunks)),
@@ -239,11 +207,8 @@ fn take_parts<P>(
                 return Err(StateError::damaged(dir, "reading it panicked"));
             }
         }
-        cpu_time_before = None;
         timeout.restart();
     }
-    // If this fails, the database is not closed, because closing flushes, and a failed last flush
-    // ends the process.
     let (backend, tables, _) = read.expect("the loop ends with it");
     if let Some(reason) = damage {
         return Err(StateError::damaged(dir, reason));
@@ -255,14 +220,6 @@ fn take_parts<P>(
         return Err(StateError::damaged(dir, reason));
     }
     Ok((dir.to_owned(), backend, *tables))
-}
-
-/// CPU time that a thread of this process has used so far. `None` if the system does not report it.
-fn thread_cpu_time(thread: Pid) -> Option<Duration> {
-    let task = Process::myself().ok()?.task_from_tid(thread.as_raw_nonzero().get()).ok()?;
-    let stat = task.stat().ok()?;
-    let millis = (stat.utime + stat.stime) * 1_000 / procfs::ticks_per_second();
-    Some(Duration::from_millis(millis))
 }
 
 /// Prepares chunks until there are no more.
@@ -315,7 +272,7 @@ fn read_all(
     check_schema(dir, schema)?;
     let unfinished = keys::unfinished_rows(tree.get(keys::TALLY).map_err(failed)?);
     let unfinished = unfinished.start.as_slice()..unfinished.end.as_slice();
-    let mut backend = Box::new(Database::on(tree, dir, cache_bytes).map_err(failed)?);
+    let mut backend = Box::new(Database::on(tree, dir, cache_bytes, Access::Read).map_err(failed)?);
     let are_few = are_few(backend.value_bytes(), cache_bytes);
     let values = if are_few || backend.is_suspect() { Values::Read } else { values };
     let mut tables = Tables::default();
@@ -363,7 +320,7 @@ fn read_all(
     }
 }
 
-/// `None` if it cannot be read. The handle then repeats its error.
+/// `None` if the checkpoint cannot be read. The reading of all pairs then reports the error.
 fn checkpoint_of(backend: &mut dyn Backend) -> Option<Checkpoint> {
     let mut tables = Tables::default();
     tables.add_pair(keys::APPLIED, &backend.get(keys::APPLIED).ok()??).ok()?;
@@ -399,6 +356,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::backend::engine::sled::open_waiting_for_lock;
     use crate::base::types::{HashChain, LeaseRow, LogId, MetaChange, RevisionKey, Row};
 
     const CACHE: u64 = 1 << 20;
@@ -476,21 +434,13 @@ mod tests {
         }
     }
 
-    #[test]
-    fn the_cpu_time_of_a_thread_is_known() {
-        let time = thread_cpu_time(rustix::thread::gettid()).expect("the system tells");
-        // The loop itself uses CPU time.
-        while thread_cpu_time(rustix::thread::gettid()).expect("it tells") == time {}
-        assert_eq!(thread_cpu_time(Pid::INIT), None, "no thread of this process");
-    }
-
     mod slow {
         use super::*;
 
-        /// The metadata is older than the pages. Where sled expects a page, it finds another valid
-        /// page, and tries again forever.
+        /// The metadata is older than the leaves, so a slot holds another valid leaf than the expected one.
+        /// sled would search for the expected leaf forever.
         #[test]
-        fn a_database_that_is_read_for_ever_is_refused() {
+        fn a_database_with_outdated_metadata_is_refused() {
             let temp = tempfile::tempdir().expect("a directory");
             let dir = temp.path().join("database");
             let old = temp.path().join("metadata");
@@ -502,7 +452,7 @@ mod tests {
             copy(&old, &dir.join("metadata"));
             let error =
                 load(&dir, CACHE, |_| Ok(()), |_, ()| Ok(())).map(drop).expect_err("refuses");
-            assert!(error.cause.contains("reading it makes no progress"), "{error}");
+            assert!(error.cause.contains("leaf"), "{error}");
         }
     }
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::backend::pointer::Location;
+use crate::base::access::Access;
 use crate::base::address::SharedFile;
 use crate::base::compressed::{CompressedValue, DICTIONARY_MAX, Dictionary};
 use crate::base::handle::Handle;
@@ -63,15 +64,17 @@ impl ValueFile {
     }
 
     /// Opens a file of which the last flush has written `len` bytes.
-    pub(super) fn open(dir: &Path, number: u64, len: u64) -> io::Result<Self> {
+    pub(super) fn open(dir: &Path, number: u64, len: u64, access: Access) -> io::Result<Self> {
         let path = path_of(dir, number);
-        let file = File::options().read(true).write(true).open(&path)?;
+        let file = access.open(&path)?;
         let found = file.metadata()?.len();
         if found < len {
             return Err(damaged(&format!("it has {found} of {len} bytes")));
         }
-        let shared =
-            Arc::new(SharedFile { handle: Handle::new(file).into(), ..SharedFile::default() });
+        let shared = Arc::new(SharedFile {
+            handle: Handle::new(file, access).into(),
+            ..SharedFile::default()
+        });
         Ok(Self { number, path, shared, written: len, tail: Vec::new() })
     }
 
@@ -125,7 +128,7 @@ impl ValueFile {
     /// Forgets the new entries, which are on disk. Returns their length.
     pub(super) fn mark_written(&mut self, created: Option<File>) -> u64 {
         if let Some(file) = created {
-            self.shared.handle.get_or_init(|| Handle::new(file));
+            self.shared.handle.get_or_init(|| Handle::new(file, Access::Write));
         }
         let len = std::mem::take(&mut self.tail).len() as u64;
         self.written += len;

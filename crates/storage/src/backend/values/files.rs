@@ -20,6 +20,7 @@ use crate::backend::dir::{make_dir, sync_dir};
 use crate::backend::engine::{Backend, CompressedRow, EngineError, Pair, Values};
 use crate::backend::keys::{self, FileRecord};
 use crate::backend::pointer::{Location, Pointer, SplitRow};
+use crate::base::access::Access;
 use crate::base::compressed::{DICTIONARY_MAX, Dictionary};
 use crate::base::preallocation;
 
@@ -65,6 +66,7 @@ impl Files {
         dir: PathBuf,
         tree: &mut dyn Backend,
         full_min: u64,
+        access: Access,
     ) -> Result<Self, EngineError> {
         let mut records = BTreeMap::new();
         let mut open = BTreeMap::new();
@@ -72,7 +74,7 @@ impl Files {
             let (number, record) = keys::decode_file(&key, &value).map_err(|malformed| {
                 EngineError { doing: "open", cause: format!("{malformed} at key {key:02x?}") }
             })?;
-            let file = ValueFile::open(&dir, number, record.len);
+            let file = ValueFile::open(&dir, number, record.len, access);
             open.insert(number, file.map_err(failure("open", &dir, number))?);
             records.insert(number, record);
         }

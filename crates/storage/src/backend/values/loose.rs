@@ -5,11 +5,11 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
-use rustix::io::Errno;
 
 use super::file::{ValueFile, path_of};
 use super::reader::{ValueReader, pointer_in};
 use crate::backend::keys;
+use crate::base::access::Access;
 use crate::base::types::Row;
 
 /// What is left of a row.
@@ -27,11 +27,12 @@ pub(crate) struct LooseValues {
 
 impl LooseValues {
     pub(crate) fn of(generation: &Path) -> Self {
-        let reader = ValueReader::new(generation.join(super::DIR), Default::default());
+        let reader =
+            ValueReader::new(generation.join(super::DIR), Default::default(), Access::Read);
         Self { reader, open: BTreeMap::new() }
     }
 
-    /// The row of a pair in the tree. A bad sector counts as damage.
+    /// The row of a pair in the tree.
     ///
     /// # Errors
     /// The system cannot read a file now.
@@ -46,7 +47,7 @@ impl LooseValues {
         if !self.open.contains_key(&number) {
             let dir = &self.reader.dir;
             let len = path_of(dir, number).metadata().map(|file| file.len());
-            match len.and_then(|len| ValueFile::open(dir, number, len)) {
+            match len.and_then(|len| ValueFile::open(dir, number, len, Access::Read)) {
                 Ok(file) => drop(self.open.insert(number, file)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
@@ -56,9 +57,7 @@ impl LooseValues {
             Ok(value) => return Ok(whole(value.into())),
             Err(error) => error,
         };
-        if let Some(error) =
-            error.os_error().filter(|it| Errno::from_io_error(it) != Some(Errno::IO))
-        {
+        if let Some(error) = error.os_error() {
             return Err(error);
         }
         Ok(match keys::parse_row_key(key) {

@@ -25,6 +25,7 @@ use super::engine::{
 };
 use super::keys::{self, FileRecord};
 use super::pointer::{self, INLINE_MAX, Pointer};
+use crate::base::access::Access;
 use collect::Collector;
 use file::damaged;
 use files::{Files, failure};
@@ -55,18 +56,31 @@ impl Database {
     /// Opens or creates the database in `path`. `cache_bytes` is for sled's clean pages.
     pub(crate) fn open(path: &Path, cache_bytes: u64) -> Result<Box<dyn Backend>, EngineError> {
         let tree = Box::new(open_waiting_for_lock(path, cache_bytes)?);
-        Ok(Box::new(Self::on(tree, path, cache_bytes)?))
+        Ok(Box::new(Self::on(tree, path, cache_bytes, Access::Write)?))
     }
 
-    /// As [`Self::open`], with the tree in `path` already open.
+    /// As [`Self::open`], for a database that has just been checked. That check has read all values if one of
+    /// them was suspect.
+    pub(crate) fn open_checked(
+        path: &Path,
+        cache_bytes: u64,
+    ) -> Result<Box<dyn Backend>, EngineError> {
+        let tree = Box::new(open_waiting_for_lock(path, cache_bytes)?);
+        let database = Self::on(tree, path, cache_bytes, Access::Write)?;
+        database.values.clear_suspicion();
+        Ok(Box::new(database))
+    }
+
+    /// As [`Self::open`], with the tree in `path` already open. With [`Access::Read`], new values stay in memory.
     pub(crate) fn on(
         mut tree: Box<dyn Backend>,
         path: &Path,
         cache_bytes: u64,
+        access: Access,
     ) -> Result<Self, EngineError> {
         let dir = path.join(DIR);
-        let files = Files::open(dir.clone(), tree.as_mut(), cache_bytes / FILE_CACHE_PART)?;
-        let values = ValueReader::new(dir, files.open.clone());
+        let files = Files::open(dir.clone(), tree.as_mut(), cache_bytes / FILE_CACHE_PART, access)?;
+        let values = ValueReader::new(dir, files.open.clone(), access);
         Ok(Self {
             tree,
             values,
@@ -157,7 +171,10 @@ impl Backend for Database {
     }
 
     fn flush(&mut self) -> Result<u64, EngineError> {
-        writable(&mut self.files).flush(self.tree.as_mut())
+        match self.values.access {
+            Access::Read => Ok(0),
+            Access::Write => writable(&mut self.files).flush(self.tree.as_mut()),
+        }
     }
 
     fn commit_time(&self) -> Option<std::time::Duration> {
@@ -201,11 +218,15 @@ impl Backend for Database {
         let open = self.values.open.read();
         let pairs = self.tree.scan(range, limit, usize::MAX, Values::Skip)?;
         let located = pairs.into_iter().map(|(key, stored)| {
-            let address = self.values.watch(pointer_in(&key, &stored))?.and_then(|pointer| {
-                // If its dictionary cannot be read, the read of a row reports that.
-                let file = open.get(&pointer.location.file).filter(|it| it.dictionary().is_ok())?;
-                pointer.address(&key, Arc::downgrade(&file.shared))
-            });
+            let pointer = self.values.watch(pointer_in(&key, &stored))?;
+            // An address is read from the file, which lacks the new values of a read-only database.
+            let address =
+                pointer.filter(|_| self.values.access == Access::Write).and_then(|pointer| {
+                    // If its dictionary cannot be read, the read of a row reports that.
+                    let file =
+                        open.get(&pointer.location.file).filter(|it| it.dictionary().is_ok())?;
+                    pointer.address(&key, Arc::downgrade(&file.shared))
+                });
             Ok((key, stored, address))
         });
         located.collect()
@@ -276,6 +297,9 @@ impl Backend for Database {
     }
 
     fn collect(&mut self, is_full: bool) -> Result<Option<Moved>, EngineError> {
+        if self.values.access == Access::Read {
+            return Ok(None);
+        }
         let files = writable(&mut self.files);
         let taken = self.collector.take(files, self.tree.as_mut(), &self.values, is_full);
         let Some((rows, compressed)) = self.values.watch(taken)? else { return Ok(None) };
@@ -291,7 +315,8 @@ impl Backend for Database {
     }
 
     fn reader(&self) -> Box<dyn Backend> {
-        let values = ValueReader::new(self.values.dir.clone(), self.values.open.clone());
+        let ValueReader { dir, open, access } = &self.values;
+        let values = ValueReader::new(dir.clone(), open.clone(), *access);
         let tree = self.tree.reader();
         let collector = Collector::default();
         Box::new(Self { tree, values, files: None, collector, long_bytes: 0 })
@@ -302,8 +327,9 @@ impl Backend for Database {
     }
 }
 
-/// Body of the fuzz target for pointers and files.
+/// Body of the fuzz target for pointers, value files and sled's files.
 pub(crate) fn fuzz(data: &[u8]) {
     pointer::fuzz(data);
     file::fuzz(data);
+    super::engine::format::fuzz(data);
 }

@@ -8,6 +8,7 @@ use super::files::{OpenFiles, failure};
 use crate::backend::engine::{EngineError, Values};
 use crate::backend::keys;
 use crate::backend::pointer::{self, Pointer};
+use crate::base::access::Access;
 use crate::base::compressed::CompressedValue;
 
 /// Name of an empty file that asks the next start to check all values.
@@ -17,6 +18,7 @@ const SUSPECT: &str = "suspect";
 pub(super) struct ValueReader {
     pub(super) dir: PathBuf,
     pub(super) open: OpenFiles,
+    pub(super) access: Access,
 }
 
 /// The pointer in a pair of the tree, if it has one.
@@ -40,8 +42,8 @@ fn file_of<'a>(
 }
 
 impl ValueReader {
-    pub(super) fn new(dir: PathBuf, open: OpenFiles) -> Self {
-        Self { dir, open }
+    pub(super) fn new(dir: PathBuf, open: OpenFiles, access: Access) -> Self {
+        Self { dir, open, access }
     }
 
     pub(super) fn is_suspect(&self) -> bool {
@@ -50,7 +52,7 @@ impl ValueReader {
 
     /// Notes that all values were read. If the mark stays, the next start only takes longer.
     pub(super) fn clear_suspicion(&self) {
-        if self.is_suspect() {
+        if self.access == Access::Write && self.is_suspect() {
             let _ = std::fs::remove_file(self.dir.join(SUSPECT));
         }
     }
@@ -110,6 +112,7 @@ impl ValueReader {
     pub(super) fn watch<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
         let path = || self.dir.join(SUSPECT);
         if result.is_err()
+            && self.access == Access::Write
             && let Err(error) = std::fs::write(path(), "")
         {
             tracing::warn!(path = %path().display(), %error, "cannot ask the next start for a check");

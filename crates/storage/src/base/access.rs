@@ -1,0 +1,33 @@
+//! Whether the files of a member are opened for reading only.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::path::Path;
+
+/// How existing files are opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Nothing is written, so the files may be on a read-only mount.
+    Read,
+    /// The caller may write to the files later.
+    Write,
+}
+
+impl Access {
+    /// Opens an existing file.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub fn open(self, path: &Path) -> io::Result<File> {
+        OpenOptions::new().read(true).write(self == Self::Write).open(path)
+    }
+
+    /// The lock that keeps writers out. NFS grants an exclusive lock only on a file that is open for writing.
+    #[must_use]
+    pub fn lock(self) -> rustix::fs::FlockOperation {
+        match self {
+            Self::Read => rustix::fs::FlockOperation::NonBlockingLockShared,
+            Self::Write => rustix::fs::FlockOperation::NonBlockingLockExclusive,
+        }
+    }
+}
