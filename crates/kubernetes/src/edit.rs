@@ -1,5 +1,5 @@
-//! The values that an undo makes itself: an earlier version of an object that exists, the Lease of a leader, and
-//! the allocation of node ports. All others are written as they were stored.
+//! The values that an undo makes itself: an earlier version of an object that exists, a pod that starts again, the Lease
+//! of a leader, and the allocation of node ports. All others are written as they were stored.
 
 use std::time::Duration;
 
@@ -7,10 +7,11 @@ use bytes::Bytes;
 use prost::Message;
 use serde::Deserialize;
 
-use crate::document::{Content, Field, METADATA, SPEC, STATUS};
-use crate::object::{Object, Time};
+use crate::document::{Content, Document, Field, METADATA, SPEC, STATUS};
+use crate::object::{Object, Stage, Time};
 use crate::stored::Stored;
 
+const UID: Field = Field(5, "uid");
 const GENERATION: Field = Field(7, "generation");
 
 /// The earlier version of an object as its next one: with the present status, and the next generation, so that
@@ -39,14 +40,40 @@ pub fn reverted(earlier: &Bytes, present: &Bytes) -> Option<Bytes> {
     earlier.with(object)
 }
 
-/// Whether two versions differ in more than their status, their generation and their managers.
+/// An unfinished pod with the status of a new one, so that its kubelet starts it. `None`: it is no such pod.
+#[must_use]
+pub fn restarted(pod: &Bytes) -> Option<Bytes> {
+    // kube-apiserver sets this field at the creation, and refuses a status that changes it.
+    const QOS_CLASS: Field = Field(9, "qosClass");
+    let stored = Stored::read(pod).ok()?;
+    let was = Object::of(&stored)?;
+    if (was.api_version.as_str(), was.kind.as_str(), was.stage) != ("v1", "Pod", Stage::Active) {
+        return None;
+    }
+    let empty = match stored.object {
+        Document::Protobuf(_) => Document::Protobuf(Bytes::new()),
+        Document::Json(_) => Document::Json("{}".into()),
+    };
+    let mut status = empty.with(Field(1, "phase"), &Content::Text("Pending"))?;
+    if let Some(class) = stored.object.child(STATUS).and_then(|old| old.child(QOS_CLASS)) {
+        status = status.with(QOS_CLASS, &Content::Document(class))?;
+    }
+    let metadata = stored.object.child(METADATA)?.with(UID, &Content::Text(&was.restored_uid()))?;
+    let object = stored.object.with(METADATA, &Content::Document(metadata))?;
+    stored.with(object.with(STATUS, &Content::Document(status))?)
+}
+
+/// Whether two objects differ in more than their status and what kube-apiserver sets itself: the UID, the time of
+/// creation, the generation and the managers.
 #[must_use]
 pub fn differs_in_intent(one: &Bytes, other: &Bytes) -> bool {
     let intent = |value: &Bytes| {
         let stored = Stored::read(value).ok()?;
         let nothing = Content::Number(0);
-        let metadata = stored.object.child(METADATA)?.with(GENERATION, &nothing)?;
-        let metadata = metadata.with(Field(17, "managedFields"), &nothing)?;
+        let mut metadata = stored.object.child(METADATA)?;
+        for field in [UID, GENERATION, Field(8, "creationTimestamp"), Field(17, "managedFields")] {
+            metadata = metadata.with(field, &nothing)?;
+        }
         let mut object = stored.object.with(METADATA, &Content::Document(metadata))?;
         if Object::of(&stored)?.has_status(&object) {
             object = object.with(STATUS, &nothing)?;

@@ -69,6 +69,13 @@ impl<'a> ObjectKey<'a> {
         self.resource.0 == "namespaces" && self.namespace.is_none()
     }
 
+    /// Whether it is that of a ConfigMap which a controller puts into each namespace.
+    #[must_use]
+    pub fn is_published(&self) -> bool {
+        self.resource.0 == "configmaps"
+            && matches!(self.name, "kube-root-ca.crt" | "openshift-service-ca.crt")
+    }
+
     /// The key of the namespace that the object is in.
     #[must_use]
     pub fn namespace_key(&self) -> Option<String> {

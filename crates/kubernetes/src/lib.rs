@@ -7,20 +7,24 @@
 //! - `stored`: the encodings of a value.
 //! - `resources`: the names of resources in keys and in kubectl.
 //! - `key`: the parts of a key.
+//! - `kinds`: the messages of single kinds.
 //! - `object`: the fields of an object that an undo needs.
 //! - `fields`: all fields of an object, as lines for a diff.
-//! - `edit`: the three kinds of values that an undo makes itself.
+//! - `edit`: the values that an undo makes itself.
 
 mod document;
 mod edit;
 mod fields;
 mod key;
+mod kinds;
 mod object;
 mod resources;
 mod stored;
 
-pub use edit::{LeaderLease, differs_in_intent, reverted, with_node_ports};
+pub use edit::{LeaderLease, differs_in_intent, restarted, reverted, with_node_ports};
 pub use fields::{EMPTY, fields};
 pub use key::ObjectKey;
-pub use object::{Address, Object, Owner, Value};
-pub use resources::{DEFINITIONS, Resource, Resources};
+pub use kinds::Owner;
+pub use object::{Address, Object, Stage, Value};
+pub use resources::{DEFINITIONS, Resource, Resources, built_in_plural};
+pub use stored::encryption_key;

@@ -1,13 +1,18 @@
 //! The fields of an object that tell what it is, whose it is, and when it was written.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use bytes::Bytes;
 use prost::Message;
 use serde::Deserialize;
 
-use crate::document::{Document, SPEC, STATUS};
+use crate::document::{Document, METADATA, SPEC, STATUS};
 use crate::key::ObjectKey;
+use crate::kinds::{
+    ClaimSpec, CronJobSpec, DefinitionSpec, DefinitionStatus, JobStatus, Labels, NodeSpec, Owner,
+    Phase, PodSpec, ServiceSpec, VolumeSpec,
+};
 use crate::stored::{Stored, Unreadable};
 
 /// What the value of a key is.
@@ -34,13 +39,15 @@ pub struct Object {
     pub generation: i64,
     /// When its deletion was asked for. It is terminating since then.
     pub deleted_at: Option<u64>,
+    /// How long it may take to terminate. Unit: seconds.
+    pub grace_period: u64,
     /// The last time that kube-apiserver has noted in it. This version was not written before that.
     pub stamped_at: Option<u64>,
     /// `metadata.ownerReferences`.
     pub owners: Vec<Owner>,
     /// The volume of a claim, or the UID of the claim of a volume.
     pub bound_to: Option<String>,
-    /// What was allocated to a Service.
+    /// What was allocated to a Service or a node.
     pub addresses: Vec<Address>,
     /// The kind, the singular and the short names that a definition gives to its resource.
     pub defined_names: Vec<String>,
@@ -50,15 +57,42 @@ pub struct Object {
     pub stored_versions: Vec<String>,
     /// The claims that a pod mounts.
     pub claims: Vec<String>,
+    /// What its status or its labels say about its life cycle.
+    pub stage: Stage,
+    /// A controller creates a replacement when it is missing.
+    pub is_generated: bool,
+    /// It is a pod whose containers are not restarted after they have succeeded.
+    runs_once: bool,
     managers: Vec<Manager>,
 }
 
-/// What only one Service may have.
+/// The part of its life cycle that an object is in, apart from a deletion by kube-apiserver.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Stage {
+    /// None of the others.
+    #[default]
+    Active,
+    /// A pod or a Job has succeeded.
+    Succeeded,
+    /// A pod or a Job has failed.
+    Failed,
+    /// A CronJob starts no Jobs.
+    Suspended,
+    /// A volume has lost its claim and has the reclaim policy `Delete`, so its provisioner deletes the disk.
+    Reclaiming,
+    /// Helm is deleting the objects of this release.
+    Uninstalling,
+    /// Helm has deleted them, and has kept the release because of `--keep-history`.
+    Uninstalled,
+}
+
+/// What only one Service or one node may have.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[allow(missing_docs, reason = "they are those of Kubernetes")]
 pub enum Address {
     ClusterIp(String),
     NodePort(u16),
+    PodRange(String),
 }
 
 impl fmt::Display for Address {
@@ -66,21 +100,9 @@ impl fmt::Display for Address {
         match self {
             Self::ClusterIp(ip) => write!(out, "cluster IP {}", ip.escape_default()),
             Self::NodePort(port) => write!(out, "node port {port}"),
+            Self::PodRange(range) => write!(out, "pod range {}", range.escape_default()),
         }
     }
-}
-
-/// An entry of `metadata.ownerReferences`.
-#[derive(Clone, PartialEq, Eq, Message, Deserialize)]
-#[serde(default)]
-#[allow(missing_docs, reason = "they are those of Kubernetes")]
-pub struct Owner {
-    #[prost(string, tag = "1")]
-    pub kind: String,
-    #[prost(string, tag = "3")]
-    pub name: String,
-    #[prost(string, tag = "4")]
-    pub uid: String,
 }
 
 impl Value {
@@ -104,6 +126,18 @@ impl Value {
     #[must_use]
     pub fn is_terminating(&self) -> bool {
         self.object().is_some_and(|object| object.deleted_at.is_some())
+    }
+
+    /// [`Stage::Active`] if it cannot be read.
+    #[must_use]
+    pub fn stage(&self) -> Stage {
+        self.object().map_or(Stage::Active, |object| object.stage)
+    }
+
+    /// Whether it is terminating, or is a release that Helm has begun to uninstall.
+    #[must_use]
+    pub fn is_marked(&self) -> bool {
+        self.is_terminating() || matches!(self.stage(), Stage::Uninstalling | Stage::Uninstalled)
     }
 
     /// Whether kube-apiserver may have stored it under this key.
@@ -144,6 +178,7 @@ impl Object {
             uid: metadata.uid,
             generation: metadata.generation,
             deleted_at,
+            grace_period: grace,
             stamped_at: stamps.chain(deleted_at).max(),
             owners: metadata.owner_references,
             managers: metadata.managed_fields,
@@ -155,20 +190,71 @@ impl Object {
 
     fn read_spec(&mut self, object: &Document) -> Option<()> {
         let spec = || object.child(SPEC);
+        let phase = || Some(object.child(STATUS)?.read::<Phase>()?.phase);
+        let labels = || Some(object.child(METADATA)?.read::<Labels>()?.labels);
         match (self.api_version.as_str(), self.kind.as_str()) {
             ("v1", "PersistentVolumeClaim") => {
                 let volume = spec()?.read::<ClaimSpec>()?.volume_name;
                 self.bound_to = Some(volume).filter(|it| !it.is_empty());
             }
             ("v1", "Pod") => {
-                let volumes = spec()?.read::<PodSpec>()?.volumes.into_iter();
+                self.is_generated = !self.owners.is_empty();
+                self.stage = match phase().as_deref() {
+                    Some("Succeeded") => Stage::Succeeded,
+                    Some("Failed") => Stage::Failed,
+                    _ => Stage::Active,
+                };
+                let PodSpec { volumes, restart_policy } = spec()?.read()?;
+                self.runs_once = matches!(restart_policy.as_str(), "Never" | "OnFailure");
                 self.claims = volumes
+                    .into_iter()
                     .filter_map(|it| Some(it.source.persistent_volume_claim?.claim_name))
                     .collect();
             }
             ("v1", "PersistentVolume") => {
-                let claim = spec()?.read::<VolumeSpec>()?.claim_ref?.uid;
-                self.bound_to = Some(claim).filter(|it| !it.is_empty());
+                let spec: VolumeSpec = spec()?.read()?;
+                self.bound_to = spec.claim_ref.map(|claim| claim.uid).filter(|it| !it.is_empty());
+                if spec.persistent_volume_reclaim_policy == "Delete" && phase()? == "Released" {
+                    self.stage = Stage::Reclaiming;
+                }
+            }
+            ("v1", "Node") => {
+                let NodeSpec { pod_cidr, mut pod_cidrs } = spec()?.read()?;
+                if pod_cidrs.is_empty() && !pod_cidr.is_empty() {
+                    pod_cidrs.push(pod_cidr);
+                }
+                self.addresses.extend(pod_cidrs.into_iter().map(Address::PodRange));
+            }
+            ("v1", "ConfigMap" | "Secret") => {
+                let labels =
+                    labels().filter(|it| it.get("owner").is_some_and(|it| it == "helm"))?;
+                self.stage = match labels.get("status")?.as_str() {
+                    "uninstalling" => Stage::Uninstalling,
+                    "uninstalled" => Stage::Uninstalled,
+                    _ => Stage::Active,
+                };
+            }
+            ("v1", "Endpoints") => {
+                self.is_generated =
+                    labels()?.get("endpoints.kubernetes.io/managed-by")? == "endpoint-controller";
+            }
+            ("discovery.k8s.io/v1", "EndpointSlice") => {
+                self.is_generated = matches!(
+                    labels()?.get("endpointslice.kubernetes.io/managed-by")?.as_str(),
+                    "endpointslice-controller.k8s.io" | "endpointslicemirroring-controller.k8s.io"
+                );
+            }
+            ("batch/v1", "Job") => {
+                let conditions = object.child(STATUS)?.read::<JobStatus>()?.conditions;
+                let mut met = conditions.iter().filter(|it| it.status == "True");
+                self.stage = met.find_map(|condition| match condition.r#type.as_str() {
+                    "Complete" | "SuccessCriteriaMet" => Some(Stage::Succeeded),
+                    "Failed" | "FailureTarget" => Some(Stage::Failed),
+                    _ => None,
+                })?;
+            }
+            ("batch/v1", "CronJob") if spec()?.read::<CronJobSpec>()?.suspend => {
+                self.stage = Stage::Suspended;
             }
             ("v1", "Service") => {
                 let spec: ServiceSpec = spec()?.read()?;
@@ -189,6 +275,18 @@ impl Object {
             _ => {}
         }
         Some(())
+    }
+
+    /// The UID that it has when it is restored. That is its own, except for an unfinished pod that runs once: a kubelet
+    /// would find the stopped containers of the old UID, and report the pod as finished. The new UID is derived from the
+    /// old one, so that a repeated undo recognizes the pod.
+    #[must_use]
+    pub fn restored_uid(&self) -> Cow<'_, str> {
+        if !self.runs_once || self.stage != Stage::Active {
+            return Cow::Borrowed(&self.uid);
+        }
+        let first_group = crc32c::crc32c(self.uid.as_bytes());
+        Cow::Owned(format!("{first_group:08x}{}", self.uid.get(8..).unwrap_or_default()))
     }
 
     /// Frees the memory of what tells who has written it.
@@ -324,100 +422,4 @@ impl TryFrom<String> for Time {
     fn try_from(text: String) -> Result<Self, Self::Error> {
         Ok(Self { seconds: text.parse::<jiff::Timestamp>()?.as_second() })
     }
-}
-
-#[derive(Message, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ClaimSpec {
-    #[prost(string, tag = "3")]
-    volume_name: String,
-}
-
-#[derive(Message, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct VolumeSpec {
-    /// An `ObjectReference` has these fields under the same numbers.
-    #[prost(message, optional, tag = "4")]
-    claim_ref: Option<Owner>,
-}
-
-#[derive(Message, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ServiceSpec {
-    #[prost(message, repeated, tag = "1")]
-    ports: Vec<ServicePort>,
-    #[prost(int32, tag = "12")]
-    health_check_node_port: i32,
-    #[prost(string, repeated, tag = "18")]
-    #[serde(rename = "clusterIPs")]
-    cluster_ips: Vec<String>,
-}
-
-#[derive(Message, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ServicePort {
-    #[prost(int32, tag = "5")]
-    node_port: i32,
-}
-
-#[derive(Message, Deserialize)]
-#[serde(default)]
-struct DefinitionSpec {
-    #[prost(message, required, tag = "3")]
-    names: DefinedNames,
-    #[prost(message, repeated, tag = "7")]
-    versions: Vec<DefinedVersion>,
-}
-
-#[derive(Message, Deserialize)]
-#[serde(default)]
-struct DefinedVersion {
-    #[prost(string, tag = "1")]
-    name: String,
-}
-
-#[derive(Message, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct DefinitionStatus {
-    #[prost(string, repeated, tag = "3")]
-    stored_versions: Vec<String>,
-}
-
-#[derive(Message, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct DefinedNames {
-    #[prost(string, tag = "2")]
-    singular: String,
-    #[prost(string, repeated, tag = "3")]
-    short_names: Vec<String>,
-    #[prost(string, tag = "4")]
-    kind: String,
-}
-
-#[derive(Message, Deserialize)]
-#[serde(default)]
-struct PodSpec {
-    #[prost(message, repeated, tag = "1")]
-    volumes: Vec<PodVolume>,
-}
-
-#[derive(Message, Deserialize)]
-struct PodVolume {
-    #[prost(message, required, tag = "2")]
-    #[serde(flatten)]
-    source: VolumeSource,
-}
-
-#[derive(Message, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct VolumeSource {
-    #[prost(message, optional, tag = "10")]
-    persistent_volume_claim: Option<ClaimSource>,
-}
-
-#[derive(Message, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ClaimSource {
-    #[prost(string, tag = "1")]
-    claim_name: String,
 }

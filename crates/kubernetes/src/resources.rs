@@ -66,7 +66,7 @@ impl<'a> Resource<'a> {
 
     /// The name of its definition, if it is a custom resource.
     #[must_use]
-    pub(crate) fn definition(self) -> Option<String> {
+    pub fn definition(self) -> Option<String> {
         Some(format!("{}.{}", self.plural(), self.group()?))
     }
 
@@ -186,6 +186,23 @@ impl Resources {
             built_in
         }
     }
+}
+
+/// The name in keys that a built-in resource such as `clusterrole` has by the rules of English. `None`: the word names
+/// the group of a custom resource.
+#[must_use]
+pub fn built_in_plural(word: &str) -> Option<String> {
+    let word = word.to_ascii_lowercase();
+    let (name, group) = word.split_once('.').unwrap_or((&word, ""));
+    if !SHORT_GROUPS.contains(&without_version(group)) && !group.ends_with(".k8s.io") {
+        return None;
+    }
+    Some(match name.strip_suffix('y') {
+        Some(stem) => format!("{stem}ies"),
+        None if name.ends_with("ss") => format!("{name}es"),
+        None if name.ends_with('s') => name.to_owned(),
+        None => format!("{name}s"),
+    })
 }
 
 /// `v1.apps` is the group `apps`.

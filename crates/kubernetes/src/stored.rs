@@ -63,6 +63,14 @@ impl Stored {
     }
 }
 
+/// The provider and the name of the key that a value is encrypted with, such as `aescbc:v1:key1`.
+#[must_use]
+pub fn encryption_key(value: &[u8]) -> Option<&[u8]> {
+    let rest = value.strip_prefix(ENCRYPTED)?;
+    let colons = rest.iter().enumerate().filter(|(_, byte)| **byte == b':');
+    Some(&rest[..colons.map(|(at, _)| at).nth(2).unwrap_or(0)])
+}
+
 fn inflated(value: &[u8]) -> Result<Bytes, Unreadable> {
     let (head, rest) = value.split_at_checked(COMPRESSED.len() + 1).ok_or(Unreadable::Other)?;
     if head[COMPRESSED.len()] != DEFLATE {

@@ -7,8 +7,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use kelson_kubernetes::{
-    Address, LeaderLease, ObjectKey, Resource, Resources, Value, differs_in_intent, fields,
-    reverted, with_node_ports,
+    Address, LeaderLease, ObjectKey, Resource, Resources, Stage, Value, built_in_plural,
+    differs_in_intent, encryption_key, fields, restarted, reverted, with_node_ports,
 };
 use serde_json::json;
 
@@ -136,6 +136,73 @@ fn an_empty_item_and_the_end_of_an_item_make_a_difference() {
 }
 
 #[test]
+fn the_stage_of_an_object_is_read_from_its_status_or_its_labels() {
+    let condition = |name, status| json!({"conditions": [{"type": name, "status": status}]});
+    let helm = |status| json!({"labels": {"owner": "helm", "status": status}});
+    let policy = |name| json!({"persistentVolumeReclaimPolicy": name});
+    let released = json!({"phase": "Released"});
+    let none = json!({});
+    for (kind, metadata, spec, status, stage) in [
+        ("Pod", &none, &none, &json!({"phase": "Failed"}), Stage::Failed),
+        ("Pod", &none, &none, &json!({"phase": "Running"}), Stage::Active),
+        ("Job", &none, &none, &condition("FailureTarget", "True"), Stage::Failed),
+        ("Job", &none, &none, &condition("Complete", "False"), Stage::Active),
+        ("CronJob", &none, &json!({"suspend": true}), &none, Stage::Suspended),
+        ("PersistentVolume", &none, &policy("Delete"), &released, Stage::Reclaiming),
+        ("PersistentVolume", &none, &policy("Retain"), &released, Stage::Active),
+        ("Secret", &helm("uninstalling"), &none, &none, Stage::Uninstalling),
+        ("ConfigMap", &helm("uninstalled"), &none, &none, Stage::Uninstalled),
+        ("Secret", &helm("deployed"), &none, &none, Stage::Active),
+        ("Secret", &json!({"labels": {"status": "uninstalling"}}), &none, &none, Stage::Active),
+    ] {
+        let version = if kind.ends_with("Job") { "batch/v1" } else { "v1" };
+        let mut object = json!({"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec, "status": status});
+        object["metadata"]["uid"] = "u".into();
+        assert_eq!(Value::of(&object.to_string().into()).stage(), stage, "{object}");
+    }
+}
+
+#[test]
+fn an_unfinished_pod_is_restarted_and_gets_a_new_uid_only_if_it_runs_once() {
+    let uid = "695a097f-fc4f-437a-9d5f-f05cee9e97d8";
+    let pod = |policy: &str, phase: &str| {
+        let status = json!({"phase": phase, "podIP": "10.0.0.1", "qosClass": "Burstable"});
+        let spec = json!({"restartPolicy": policy});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"uid": uid}, "spec": spec, "status": status});
+        Bytes::from(pod.to_string())
+    };
+    for (policy, keeps_uid) in [("Always", true), ("OnFailure", false), ("Never", false)] {
+        let old = pod(policy, "Running");
+        let new = restarted(&old).expect("is changed");
+        let read: serde_json::Value = serde_json::from_slice(&new).expect("JSON");
+        assert_eq!(read["status"], json!({"phase": "Pending", "qosClass": "Burstable"}));
+        assert_eq!(read["metadata"]["uid"] == uid, keeps_uid);
+        assert!(!differs_in_intent(&old, &new));
+    }
+    assert_eq!(restarted(&pod("Never", "Succeeded")), None);
+    assert_eq!(restarted(&recorded(SERVICE)), None);
+}
+
+#[test]
+fn an_encrypted_value_names_its_key() {
+    assert_eq!(encryption_key(b"k8s:enc:kms:v2:vault:\0:"), Some(&b"kms:v2:vault"[..]));
+    assert_eq!(encryption_key(&recorded(SERVICE)), None);
+}
+
+#[test]
+fn the_plural_of_a_built_in_resource_follows_from_its_name() {
+    for (word, plural) in [
+        ("ClusterRole", Some("clusterroles")),
+        ("roles.rbac.authorization.k8s.io", Some("roles")),
+        ("runtimeclass", Some("runtimeclasses")),
+        ("validatingadmissionpolicy", Some("validatingadmissionpolicies")),
+        ("widget.example.com", None),
+    ] {
+        assert_eq!(built_in_plural(word).as_deref(), plural);
+    }
+}
+
+#[test]
 fn only_a_manager_that_is_certain_is_named() {
     let version = |managers: &[(&str, &str, Option<u8>)], generation: i64| {
         let entry = |(name, subresource, second): &(&str, &str, Option<u8>)| {
@@ -234,6 +301,8 @@ fn damaged_values_and_keys_are_read_without_a_panic() {
     let mut samples = Vec::from([SERVICE, LEASE, NODE_PORTS].map(recorded));
     samples.extend([
         WIDGET.into(),
+        WIDGET.replace("example.com/v1", "v1").replace("Widget", "Pod").into(),
+        "k8s:enc:aescbc:v1:key1:x".into(),
         compressed(WIDGET.as_bytes()),
         "/registry/example.com/widgets/shop/ä".into(),
     ]);
@@ -260,6 +329,8 @@ fn damaged_values_and_keys_are_read_without_a_panic() {
                 assert!(Value::of(it).object().is_none_or(|it| it.uid == object.uid))
             });
         }
+        restarted(&value).inspect(|pod| assert!(!pod.is_empty()));
+        encryption_key(&value).inspect(|name| assert!(name.len() < value.len()));
         LeaderLease::read(&value).and_then(|it| it.held_by("us", Duration::ZERO, Duration::ZERO));
         allocations += usize::from(with_node_ports(&value, &[0, 30_001, u16::MAX]).is_some());
     }
