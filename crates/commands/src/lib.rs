@@ -5,10 +5,11 @@
 //!
 //! - `output`: printing, also if nobody reads it.
 //! - `interrupt`: Ctrl-C, and the temporary files that must not outlive it.
+//! - `room`: the free space in a work directory.
 //! - `tools`: the commands for snapshots and for the files of a stopped member.
 //! - `ctl`: the command line client, `etcdctl`.
 //! - `live`: the running cluster that keys are restored to.
-//! - `objects`: brings objects of Kubernetes back into it.
+//! - `objects`: restores objects of Kubernetes and plain keys into it.
 //! - `backup`: `kelson backup`, for the backups that a cluster makes by itself.
 //! - `sources`: earlier versions of keys, from a repository, a snapshot or a store.
 //! - `undo`: `kelson undo`, for objects of Kubernetes that were deleted or changed.
@@ -35,6 +36,7 @@ pub mod mirror;
 mod objects;
 pub mod preflight;
 pub mod recover;
+mod room;
 mod sources;
 pub mod tools;
 pub mod undo;

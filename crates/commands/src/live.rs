@@ -1,6 +1,7 @@
 //! The running cluster that `kelson undo` and `kelson backup restore-keys` read and write.
 
 use std::collections::HashMap;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 
 use crate::ctl::settings::Settings;
 use crate::ctl::snapshot;
+use crate::room::Room;
 
 /// Time limit of each request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
@@ -81,14 +83,6 @@ impl<'a> Live<'a> {
         Ok(Self { client, runtime, leases: HashMap::new() })
     }
 
-    pub(crate) fn client(&self) -> &Client {
-        &self.client
-    }
-
-    pub(crate) fn runtime(&self) -> &'a Runtime {
-        self.runtime
-    }
-
     fn soon(&self) -> Client {
         self.client.until(Some(Instant::now() + ANSWER_WITHIN))
     }
@@ -109,10 +103,9 @@ impl<'a> Live<'a> {
     }
 
     /// The member has all that was acknowledged before the last [`Self::header`].
-    pub(crate) fn save_snapshot(&self, path: &Path) -> Result<(), String> {
-        self.runtime
-            .block_on(snapshot::save(&self.client, &path.with_extension("part"), path))
-            .map(drop)
+    pub(crate) fn save_snapshot(&self, path: &Path, room: &mut Room) -> Result<(), String> {
+        let part = path.with_extension("part");
+        self.runtime.block_on(snapshot::save(&self.client, &part, path, Some(room))).map(drop)
     }
 
     pub(crate) fn range(&self, request: RangeRequest) -> Result<RangeResponse, CallError> {
@@ -132,46 +125,46 @@ impl<'a> Live<'a> {
         Ok(is_alive)
     }
 
-    /// Whether a key has this modification revision.
-    pub(crate) fn is_unchanged(&self, key: &Bytes, revision: i64) -> Result<bool, CallError> {
-        let request = TxnRequest { compare: vec![unchanged(key, revision)], ..Default::default() };
-        Ok(self.runtime.block_on(self.soon().call_idempotent(request))?.succeeded)
-    }
-
     /// Reads a few keys at one revision, in their order.
     pub(crate) fn get(
         &self,
         keys: &[Bytes],
         keys_only: bool,
     ) -> Result<Vec<Option<KeyValue>>, String> {
-        if keys.is_empty() {
-            return Ok(Vec::new());
-        }
         let range =
             |key: &Bytes| RangeRequest { key: key.clone(), keys_only, ..Default::default() };
-        let success = keys.iter().map(|key| op(Request::RequestRange(range(key)))).collect();
+        let found = self.ranges(&Vec::from_iter(keys.iter().map(range)));
+        let found = found.map_err(|error| failure("read", &keys[0], &error))?;
+        Ok(found.into_iter().map(|range| range.kvs.into_iter().next()).collect())
+    }
+
+    /// Makes a few reads in one transaction, as far as the limits of the cluster allow.
+    pub(crate) fn ranges(&self, all: &[RangeRequest]) -> Result<Vec<RangeResponse>, CallError> {
+        if all.is_empty() {
+            return Ok(Vec::new());
+        }
+        let success = all.iter().map(|range| op(Request::RequestRange(range.clone()))).collect();
         let request = TxnRequest { success, ..Default::default() };
         let responses = match self.runtime.block_on(self.soon().call_idempotent(request)) {
-            Ok(answer) => answer.responses,
-            Err(error) if is_too_large(&error) && keys.len() > 1 => {
-                let (first, second) = keys.split_at(keys.len() / 2);
-                return Ok([self.get(first, keys_only)?, self.get(second, keys_only)?].concat());
+            Err(error) if is_too_large(&error) && all.len() > 1 => {
+                let (first, second) = all.split_at(all.len() / 2);
+                return Ok([self.ranges(first)?, self.ranges(second)?].concat());
             }
-            Err(error) => return Err(failure("read", &keys[0], &error)),
+            answer => answer?.responses,
         };
         let found = responses.into_iter().map(|answer| match answer.response {
-            Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
-            _ => None,
+            Some(Response::ResponseRange(range)) => range,
+            _ => RangeResponse::default(),
         });
         Ok(found.collect())
     }
 
-    /// Reads all keys with a prefix that ends with a slash.
+    /// Reads all keys with a prefix that ends with a slash, until `each` breaks.
     pub(crate) fn list(
         &self,
         prefix: &str,
         keys_only: bool,
-        mut each: impl FnMut(KeyValue) -> Result<(), String>,
+        mut each: impl FnMut(KeyValue) -> Result<ControlFlow<()>, String>,
     ) -> Result<(), String> {
         assert!(prefix.ends_with('/'), "the byte after it is the digit 0");
         let range_end = Bytes::from(format!("{}0", &prefix[..prefix.len() - 1]));
@@ -188,7 +181,11 @@ impl<'a> Live<'a> {
                 self.range(request).map_err(|error| failure("read", prefix.as_bytes(), &error))?;
             let next =
                 page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], &[0]].concat());
-            page.kvs.into_iter().try_for_each(&mut each)?;
+            for kv in page.kvs {
+                if each(kv)?.is_break() {
+                    return Ok(());
+                }
+            }
             let Some(next) = next else { return Ok(()) };
             key = next.into();
         }

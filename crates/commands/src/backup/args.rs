@@ -161,13 +161,19 @@ fn restore_keys() -> Command {
         )
         .arg(switch("prefix", "all keys that begin with KEY, also for --before-delete"))
         .arg(switch("history", "first write the earlier values that the backup has"))
-        .arg(switch("overwrite", "also write keys that exist"))
-        .arg(switch("dry-run", "print the keys and their kinds, and change nothing"))
+        .arg(switch("overwrite", "also write keys that exist with another value"))
+        .arg(switch("dry-run", "print the plan, and change nothing"))
+        .arg(yes())
         .arg(controllers_stopped())
         .arg(work_dir());
     let point = ["to-time", "to-revision", "before-delete", "latest", "backup"];
     let point = ArgGroup::new("point").args(point).multiple(true).required(true);
     recovery_point(choice(command)).group(point).args(connection_flags())
+}
+
+/// For the commands that show a plan.
+pub(crate) fn yes() -> Arg {
+    switch("yes", "do not ask before the plan is carried out; without a terminal, nothing is asked")
 }
 
 /// For objects of Kubernetes.

@@ -1,46 +1,31 @@
 //! `kelson backup restore-keys`: writes keys of a backup into a running cluster, as a client. Watchers
 //! see ordinary puts with new revisions.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashSet;
 use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use kelson_api::Message;
-use kelson_api::etcdserverpb::{PutRequest, ResponseHeader};
-use kelson_api::mvccpb::KeyValue;
+use kelson_api::etcdserverpb::ResponseHeader;
 use kelson_backup::changes::Catalog;
-use kelson_backup::{Repository, RestorePlan, Until, UtcTime};
-use kelson_client::CallError;
-use kelson_etcd_files::Database;
-use kelson_kubernetes::Value;
+use kelson_backup::{Repository, RestorePlan, UtcTime};
 use kelson_report::text::quoted;
-use kelson_storage::RevisionKey;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
 use super::{catalog, point, scratch, target, work_dir};
-use crate::live::{Live, Put, failure};
-use crate::objects::{self, Deletions, History, Index, Layout, Request};
-use crate::tools::progress::{Progress, Unit};
-use crate::tools::{out, report_io};
+use crate::live::Live;
+use crate::objects::listing::Nearby;
+use crate::objects::{self, Deletions, History, Keys, Policy, Request};
+use crate::room::{Room, lacks_room};
+use crate::tools::report_io;
 
 /// Three times the default of `--backup-lag`.
 const SAVED_WITHIN: Duration = Duration::from_secs(15);
 
 type Failure = Box<dyn Error>;
-
-/// A key that exists at the chosen recovery point.
-struct Wanted {
-    /// Its last row.
-    newest: RevisionKey,
-    /// Its lease at that time. Earlier values get it, too, so that none outlives it.
-    lease: i64,
-    /// The revision that it must have in the cluster for the next write; `None` = any.
-    expected: Option<i64>,
-}
 
 pub(super) fn restore(
     repository: &Repository,
@@ -55,29 +40,43 @@ pub(super) fn restore(
     let mut plan = point::choose(repository, &catalog, matches)?;
     refuse_other_cluster(&catalog, &plan, matches, &live.header()?)?;
     let name = matches.get_one::<String>("name").or(matches.get_one("before-delete"));
+    let name = name.map_or("", String::as_str);
+    let [is_prefix, overwrites, has_history] =
+        ["prefix", "overwrite", "history"].map(|it| matches.get_flag(it));
+    let work_dir = work_dir(repository, matches);
+    let history = report_io(|| open(repository, &mut plan, &work_dir))?;
+    let keys = Keys::read(&history, name.as_bytes(), is_prefix)?;
+    if has_history && keys.has_objects() {
+        return Err("these keys are objects of Kubernetes, whose earlier values the controllers would act on: leave out --history".into());
+    }
+    let deletions = Deletions::of(&keys.index, &keys.layout);
+    let selection = keys.select(&deletions)?;
+    if selection.is_empty() {
+        let prefix = if is_prefix { "" } else { "add --prefix, or " };
+        return Err(format!(
+            "the backup has no such key: {prefix}choose a recovery point at which it existed, \
+             with --before-delete or a --to-time at least 3 s before its deletion"
+        )
+        .into());
+    }
+    let flags = repeated_flags(matches);
+    let point = format!(" --to-revision {}", plan.point.revision);
+    let switches = [(is_prefix, " --prefix"), (has_history, " --history")];
+    let switches: String = switches.iter().filter(|it| it.0).map(|it| it.1).collect();
     let request = Request {
-        key: name.map(String::as_bytes).unwrap_or_default(),
-        is_prefix: matches.get_flag("prefix"),
-        revision: plan.point.revision,
-        is_point_found: matches!(plan.until(), Until::BeforeDelete { .. }),
-        reverts: matches.get_flag("overwrite"),
-        overwrites: matches.get_flag("overwrite"),
+        policy: Policy { reverts: overwrites, compares: true, overwrites },
         are_controllers_stopped: matches.get_flag("controllers-stopped"),
-        speaks_of_keys: true,
-        flags: &repeated_flags(matches),
         is_dry: matches.get_flag("dry-run"),
-        work_dir: &work_dir(repository, matches),
+        is_confirmed: matches.get_flag("yes"),
+        has_history,
+        speaks_of_keys: true,
+        work_dir: &work_dir,
+        flags: &flags,
+        point: &point,
+        command: &format!("kelson backup restore-keys {}{switches}{point}{flags}", quoted(name)),
     };
-    let history = report_io(|| open(repository, &mut plan, request.work_dir))?;
-    let has_history = matches.get_flag("history");
-    if has_history && request.key.starts_with(b"/registry/") {
-        eprintln!(
-            "warning: --history writes plain keys, without the objects that Kubernetes has deleted with them"
-        );
-    }
-    if has_history || !restore_objects(&mut live, &history, &request)? {
-        restore_plain(&mut live, &history.database, &request, has_history)?;
-    }
+    let nearby = Nearby::find(&live, &deletions, &selection, &flags)?;
+    objects::restore(&mut live, &history, &selection, &nearby, &request, &|| Ok(()))?;
     Ok(String::new())
 }
 
@@ -108,36 +107,11 @@ fn refuse_other_cluster(
     ))
 }
 
-/// Returns false, and does nothing, if none of the keys is an object of Kubernetes.
-fn restore_objects(
-    live: &mut Live<'_>,
-    history: &History,
-    request: &Request<'_>,
-) -> Result<bool, Failure> {
-    let mut named = BTreeSet::new();
-    if request.key.starts_with(b"/") {
-        history.for_each(|_, kv| {
-            if request.names(&kv.key) {
-                match Value::of(&kv.value) {
-                    Value::Other => named.remove(&kv.key[..]),
-                    _ => named.insert(kv.key.to_vec()),
-                };
-            }
-            Ok(())
-        })?;
-    }
-    // Other stores are spared the index of all their keys.
-    let Some(first) = named.first() else { return Ok(false) };
-    let index = Index::read(history)?;
-    let Some(layout) = Layout::of_key(&index.prefixes(), first) else { return Ok(false) };
-    objects::restore(live, history, &Deletions::of(&index, &layout), request, &|| Ok(()))?;
-    Ok(true)
-}
-
 /// The flags for the source and the connection that the user has given, each after a space, for a command that is
 /// printed. A password is asked for again.
 pub(crate) fn repeated_flags(matches: &ArgMatches) -> String {
-    const SINGLE: [&str; 9] = [
+    const SINGLE: [&str; 10] = [
+        "member-config",
         "from",
         "timeline",
         "cluster-id",
@@ -164,90 +138,16 @@ pub(crate) fn repeated_flags(matches: &ArgMatches) -> String {
     text
 }
 
-/// Writes keys that are no objects of Kubernetes.
-fn restore_plain(
-    live: &mut Live<'_>,
-    database: &Database,
-    request: &Request<'_>,
-    has_history: bool,
-) -> Result<(), Failure> {
-    let mut wanted = wanted_keys(database, request)?;
-    let total = wanted.len() as u64;
-    if total == 0 {
-        let prefix = if request.is_prefix { "" } else { "add --prefix, or " };
-        return Err(format!(
-            "the backup has no such key: {prefix}choose a recovery point at which it existed, \
-             with --before-delete or a --to-time at least 3 s before its deletion"
-        )
-        .into());
-    }
-    let is_dry = request.is_dry;
-    let mut written = 0;
-    let mut existing = 0;
-    let mut expired = 0;
-    let mut progress = Progress::new("restoring", Unit::Keys);
-    database.for_each_row::<Failure>(|row| {
-        let KeyValue { key, value, .. } = KeyValue::decode(row.kv)?;
-        let Some(state) = wanted.get_mut(&key[..]) else { return Ok(()) };
-        let is_newest = row.key == state.newest;
-        if row.tombstone || !is_newest && (!has_history || is_dry) {
-            return Ok(());
-        }
-        let request =
-            PutRequest { key: key.clone(), value, lease: state.lease, ..Default::default() };
-        let put = Put { request, expected: state.expected };
-        match if is_dry { rehearse(live, &put) } else { live.put(&put) } {
-            Ok(Some(revision)) if !is_newest => {
-                state.expected = Some(revision);
-                return Ok(());
-            }
-            Ok(Some(_)) => {
-                written += 1;
-                if is_dry {
-                    out(&format!("{}\n", key.escape_ascii()));
-                }
-            }
-            Ok(None) => existing += 1,
-            Err(error) if error.is(kelson_api::Error::LeaseNotFound) => expired += 1,
-            Err(error) => {
-                let failure = failure("write", &key, &error);
-                return Err(format!("{failure}; {written} of {total} keys are restored").into());
-            }
-        }
-        wanted.remove(&key[..]);
-        progress.set(written + existing + expired, total);
-        Ok(())
-    })?;
-    let verb = if is_dry { "would restore" } else { "restored" };
-    let mut text = format!("{verb} {written} of {total} keys\n");
-    if existing > 0 {
-        text += &format!("{existing} exist and stay as they are; --overwrite replaces them\n");
-    }
-    if expired > 0 {
-        text += &format!("{expired} stay deleted, because their leases have ended\n");
-    }
-    out(&text);
-    match expired {
-        0 => Ok(()),
-        _ => {
-            Err(format!("{expired} of {total} keys cannot be brought back without their leases")
-                .into())
-        }
-    }
-}
-
-/// What a put would answer.
-fn rehearse(
-    live: &mut Live<'_>,
-    Put { request, expected }: &Put,
-) -> Result<Option<i64>, CallError> {
-    if !expected.map_or(Ok(true), |revision| live.is_unchanged(&request.key, revision))? {
-        return Ok(None);
-    }
-    match live.has_lease(request.lease)? {
-        true => Ok(Some(0)),
-        false => Err(CallError::Status(kelson_api::Error::LeaseNotFound.into())),
-    }
+/// Leaves only the backups of a cluster and of its predecessors, if the repository has any.
+fn keep_own(catalog: &mut Catalog, cluster: &str) {
+    let own = catalog.histories.iter().filter(|it| {
+        it.cluster_id == cluster || catalog.successors(&it.id).any(|it| it.cluster_id == cluster)
+    });
+    let own: HashSet<String> = own.map(|it| it.id.clone()).collect();
+    // A backup whose record is damaged may be of any cluster.
+    catalog
+        .backups
+        .retain(|it| own.is_empty() || it.found.record.is_none() || own.contains(&it.history));
 }
 
 /// The recovery point is often only seconds old. Until a deletion is saved, an earlier one would be taken for it.
@@ -264,6 +164,9 @@ pub(crate) fn wait_until_saved(
     let time = matches.get_one::<UtcTime>("to-time");
     loop {
         let mut catalog = catalog(repository)?;
+        if target.cluster.is_none() && target.history.is_none() && target.backup.is_none() {
+            keep_own(&mut catalog, &format!("{:x}", now.cluster_id));
+        }
         let running = target.histories(&catalog)?.pop().filter(|last| {
             target.backup.is_none()
                 && last.cluster_id == format!("{:x}", now.cluster_id)
@@ -312,24 +215,8 @@ pub(crate) fn open(
     work_dir: &Path,
 ) -> Result<History, Failure> {
     let scratch = scratch(work_dir)?;
+    // The backup is decompressed, and then copied with the later changes.
+    Room::new(work_dir).check(2 * plan.point.base.snapshot_size).map_err(lacks_room)?;
     let (path, _) = point::write(plan, scratch.path())?;
     History::of_plan(repository, plan, &path)
-}
-
-fn wanted_keys(
-    database: &Database,
-    request: &Request<'_>,
-) -> Result<HashMap<Vec<u8>, Wanted>, Failure> {
-    let expected = (!request.overwrites).then_some(0);
-    let mut wanted = HashMap::new();
-    database.for_each_row::<Failure>(|row| {
-        let KeyValue { key, lease, .. } = KeyValue::decode(row.kv)?;
-        if row.tombstone {
-            wanted.remove(&key[..]);
-        } else if !key.is_empty() && request.names(&key) {
-            wanted.insert(key.to_vec(), Wanted { newest: row.key, lease, expected });
-        }
-        Ok(())
-    })?;
-    Ok(wanted)
 }

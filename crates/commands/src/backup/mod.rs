@@ -26,7 +26,7 @@ use tokio::runtime::Runtime;
 
 use crate::interrupt::Scratch;
 use crate::tools::{out, report_io};
-pub(crate) use args::{controllers_stopped, origin as origin_flags, time as parse_time};
+pub(crate) use args::{controllers_stopped, origin as origin_flags, time as parse_time, yes};
 pub(crate) use keys::{open as open_point, repeated_flags, wait_until_saved};
 pub(crate) use point::age;
 

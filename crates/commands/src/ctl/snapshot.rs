@@ -16,6 +16,7 @@ use tonic::Status;
 use super::args::{command, group};
 use super::{BAD_ARGUMENTS, Failure, INTERRUPTED, Invocation, go};
 use crate::interrupt::Unfinished;
+use crate::room::Room;
 use crate::tools::progress::{Progress, Unit};
 
 /// Size of the checksum at the end, and of the blocks before it. Source: etcd's Go client.
@@ -64,7 +65,7 @@ pub(super) async fn snapshot(invocation: Invocation<'_>) -> Result<(), Failure> 
     let client = settings.client(None).await.map_err(|error| interrupted(error.text))?;
     let part = PathBuf::from(format!("{path}.part"));
     let _unfinished = Unfinished::new(&part).map_err(|error| interrupted(error.to_string()))?;
-    let save = save(&client, &part, Path::new(path));
+    let save = save(&client, &part, Path::new(path), None);
     let saved = match settings.is_timeout_set {
         // A snapshot may take long, so only a limit that the user has set counts.
         true => tokio::time::timeout(settings.command_timeout, save)
@@ -84,15 +85,20 @@ pub(super) async fn snapshot(invocation: Invocation<'_>) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Returns the version of the server.
-pub(crate) async fn save(client: &Client, part: &Path, path: &Path) -> Result<String, String> {
+/// Returns the version of the server. With a `room`, it fails before the disk is full.
+pub(crate) async fn save(
+    client: &Client,
+    part: &Path,
+    path: &Path,
+    room: Option<&mut Room>,
+) -> Result<String, String> {
     let shown = part.display();
     let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(part);
     let file = opened.map_err(|error| {
         format!("could not open {shown} (open {shown}: {})", go::system_error(&error))
     })?;
     let mut progress = Progress::new("saving", Unit::Bytes);
-    let (file, size, version) = receive(client, file, &mut progress).await?;
+    let (file, size, version) = receive(client, file, &mut progress, room).await?;
     if size % BLOCK_BYTES != CHECKSUM_BYTES {
         return Err(format!("sha256 checksum not found [bytes: {size}]"));
     }
@@ -124,6 +130,7 @@ async fn receive(
     client: &Client,
     file: File,
     progress: &mut Progress,
+    mut room: Option<&mut Room>,
 ) -> Result<(File, u64, String), String> {
     // Here, etcdctl does not shorten the errors of the server.
     let text = |status: Status| raw_status_text(status.code(), status.message());
@@ -135,6 +142,7 @@ async fn receive(
     let mut version = String::new();
     let failed = |error| format!("could not write snapshot: {error}");
     while let Some(part) = parts.message().await.map_err(text)? {
+        room.iter_mut().try_for_each(|room| room.take(part.blob.len() as u64)).map_err(failed)?;
         file.write_all(&part.blob).map_err(failed)?;
         size += part.blob.len() as u64;
         progress.set(size, size + part.remaining_bytes);

@@ -2,17 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::ops::ControlFlow::Continue;
 
 use bytes::Bytes;
 use clap::ArgMatches;
-use kelson_api::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use kelson_api::etcdserverpb::RangeRequest;
 use kelson_api::mvccpb::KeyValue;
 use kelson_backup::{Until, UtcTime};
-use kelson_kubernetes::{DEFINITIONS, ObjectKey, Resources, Value};
+use kelson_kubernetes::{DEFINITIONS, ObjectKey, Resource, Resources, Value, built_in_plural};
 use kelson_report::text::shown;
 use tokio::runtime::Runtime;
 
-use super::replay::replay;
+use super::past::Past;
 use super::versions::Printer;
 use super::{text, wants_json};
 use crate::live::Live;
@@ -52,18 +53,8 @@ fn namespace(matches: &ArgMatches) -> Option<&str> {
     matches.get_one::<String>("namespace").map(String::as_str)
 }
 
-/// The key that the words stand for, if they name an object of a cluster with one of these prefixes.
-fn object_key(
-    matches: &ArgMatches,
-    prefixes: &BTreeSet<String>,
-    resources: impl FnOnce(&Layout) -> Result<Resources, String>,
-) -> Result<Option<Bytes>, String> {
-    if prefixes.is_empty() && namespace(matches).is_none() {
-        return Ok(None);
-    }
-    let layout =
-        Layout::choose(prefixes, Some(text(matches, "etcd-prefix")).filter(|it| !it.is_empty()))?;
-    Ok(layout.key_of(&resources(&layout)?, &name(matches), namespace(matches))?.map(Bytes::from))
+fn given_prefix(matches: &ArgMatches) -> Option<&str> {
+    Some(text(matches, "etcd-prefix")).filter(|it| !it.is_empty())
 }
 
 /// Without `--namespace`, a key such as `shop/1` comes before an object.
@@ -83,7 +74,12 @@ fn of_source(
     while let Some(history) = source.next(&sources::work_dir(matches))? {
         let index = Index::read(&history)?;
         let object = match may_be_object(matches) && !index.prefixes().is_empty() {
-            true => object_key(matches, &index.prefixes(), |layout| Ok(index.resources(layout)))?,
+            true => {
+                let layout = Layout::choose(&index.prefixes(), given_prefix(matches))?;
+                layout
+                    .key_of(&index.resources(&layout), &name(matches), namespace(matches))?
+                    .map(Bytes::from)
+            }
             false => None,
         };
         history.for_each(|row, kv| {
@@ -130,50 +126,88 @@ fn of_store(
     if printer.has_printed() || !may_be_object(matches) {
         return Ok(());
     }
-    let mut keys = Vec::new();
-    match live.list("/", true, |kv| {
-        keys.push(kv.key.to_vec());
-        Ok(())
-    }) {
+    let prefixes = match prefixes(live, matches) {
         // A user with rights to a few plain keys has asked for one of them.
         Err(_) if namespace(matches).is_none() => return Ok(()),
-        listed => listed?,
+        Ok(none) if none.is_empty() && namespace(matches).is_none() => return Ok(()),
+        found => found?,
+    };
+    let layout = Layout::choose(&prefixes, given_prefix(matches))?;
+    let prefix = layout.prefix();
+    let name = name(matches);
+    let mut print = |resources: &Resources| -> Result<bool, Box<dyn Error>> {
+        if let Some(key) = layout.key_of(resources, &name, namespace(matches))? {
+            of_key(live, &key.into(), Some(prefix), printer)?;
+        }
+        Ok(printer.has_printed())
+    };
+    let word = split_name(&name)?.0;
+    if !Resources::default().find(word).is_empty() {
+        return print(&Resources::default()).map(drop);
     }
-    let namespaces = keys.iter().filter_map(|key| ObjectKey::of_namespace(key));
-    let mut prefixes = BTreeSet::new();
-    for key in
-        BTreeMap::from_iter(namespaces.map(|key| ((key.prefix, key.name == "kube-system"), key)))
-            .values()
-    {
-        let value =
-            live.get(&[key.join().into()], false)?.pop().flatten().map(|kv| Value::of(&kv.value));
-        if value.is_some_and(|it| {
-            it != Value::Other && is_namespace(key, it.object().map_or("", |it| &it.kind))
-        }) {
-            prefixes.insert(key.prefix.to_owned());
+    // The last object of a resource may be deleted, so its keys are derived from its name. That does not tell whether
+    // it is namespaced.
+    let scopes = [namespace(matches).is_some(), namespace(matches).is_none()];
+    if let Some(plural) = built_in_plural(word) {
+        for is_namespaced in scopes {
+            let mut resources = Resources::default();
+            resources.add(Resource(&plural), is_namespaced);
+            if print(&resources)? {
+                return Ok(());
+            }
         }
     }
-    let mut prefix = String::new();
-    let resources = |layout: &Layout| {
-        layout.prefix().clone_into(&mut prefix);
-        let mut resources = Resources::default();
-        keys.iter()
-            .filter_map(|key| layout.parse(key))
-            .for_each(|key| resources.add(key.resource, key.namespace.is_some()));
-        live.list(&format!("{prefix}/{DEFINITIONS}/"), false, |kv| {
-            if let Some((key, definition)) =
-                layout.parse(&kv.key).zip(Value::of(&kv.value).object())
-            {
-                resources.define(key.name, definition.defined_names.clone());
-            }
-            Ok(())
-        })?;
-        Ok(resources)
-    };
-    match object_key(matches, &prefixes, resources)? {
-        Some(key) => of_key(live, &key, Some(&prefix), printer),
-        None => Ok(()),
+    let mut definitions = Vec::new();
+    live.list(&format!("{prefix}/{DEFINITIONS}/"), false, |kv| {
+        let names = Value::of(&kv.value).object().map(|it| it.defined_names.clone());
+        definitions.extend(
+            layout.parse(&kv.key).map(|key| (key.name.to_owned(), names.unwrap_or_default())),
+        );
+        Ok(Continue(()))
+    })?;
+    // The definition may be deleted, too.
+    if let Some((kind, group)) = word.split_once('.').filter(|it| it.1.contains('.')) {
+        definitions
+            .extend(built_in_plural(kind).map(|plural| (format!("{plural}.{group}"), Vec::new())));
     }
+    for is_namespaced in scopes {
+        let mut resources = Resources::default();
+        for (definition, names) in definitions.iter().rev() {
+            let Some((plural, group)) = definition.split_once('.') else { continue };
+            resources.add(Resource(&format!("{group}/{plural}")), is_namespaced);
+            resources.define(definition, names.clone());
+        }
+        if print(&resources)? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// The prefixes that have namespaces. All keys are listed only if the given or the usual prefix has none.
+fn prefixes(live: &Live<'_>, matches: &ArgMatches) -> Result<BTreeSet<String>, String> {
+    let likely = Layout::choose(&BTreeSet::new(), given_prefix(matches))?;
+    let mut prefixes = BTreeSet::new();
+    for below in [&format!("{}/namespaces/", likely.prefix()), "/"] {
+        live.list(below, true, |kv| {
+            let Some(key) =
+                ObjectKey::of_namespace(&kv.key).filter(|it| !prefixes.contains(it.prefix))
+            else {
+                return Ok(Continue(()));
+            };
+            let value = live.get(std::slice::from_ref(&kv.key), false)?.pop().flatten();
+            if value.map(|kv| Value::of(&kv.value)).is_some_and(|it| {
+                it != Value::Other && is_namespace(&key, it.object().map_or("", |it| &it.kind))
+            }) {
+                prefixes.insert(key.prefix.to_owned());
+            }
+            Ok(Continue(()))
+        })?;
+        if !prefixes.is_empty() {
+            break;
+        }
+    }
+    Ok(prefixes)
 }
 
 /// `prefix` is that of kube-apiserver, if it may be a key of Kubernetes.
@@ -183,31 +217,13 @@ fn of_key(
     prefix: Option<&str>,
     printer: &mut Printer,
 ) -> Result<(), Box<dyn Error>> {
-    let read =
-        |revision| live.range(RangeRequest { key: key.clone(), revision, ..Default::default() });
-    let now = read(0)?;
-    let last = now
-        .kvs
-        .first()
-        .map(|kv| kv.mod_revision)
-        .or(now.header.map(|header| header.revision))
-        .unwrap_or(0);
-    let mut start = Some(1);
-    while let Some(start_revision) = start {
-        let request = WatchCreateRequest { key: key.clone(), start_revision, ..Default::default() };
-        let mut print = |kv: KeyValue| {
-            printer.print(&kv, prefix.and_then(|it| time_of(live, it, kv.mod_revision)))
-        };
-        // The times are read by calls that block.
-        let each = |kv| tokio::task::block_in_place(|| print(kv));
-        start = live
-            .runtime()
-            .block_on(replay(live.client(), request, last, each))?
-            .map(|compacted| compacted + 1);
-        if let Some(compacted) = start.map(|start| start - 1) {
-            eprintln!("the history before revision {compacted} is compacted");
-            read(compacted)?.kvs.into_iter().for_each(print);
-        }
+    let past = Past::of(live, key)?;
+    let versions = match printer.wanted {
+        Some(revision) => Vec::from_iter(past.version(revision)?),
+        None => past.versions()?,
+    };
+    for kv in versions {
+        printer.print(&kv, prefix.and_then(|it| time_of(live, it, kv.mod_revision)));
     }
     Ok(())
 }

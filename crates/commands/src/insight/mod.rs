@@ -8,6 +8,7 @@ mod events;
 mod history;
 mod inspect;
 mod opinions;
+mod past;
 mod print;
 mod replay;
 mod top;

@@ -1,4 +1,4 @@
-//! Reads past changes from a store by a watch, because reads cannot find the values before a deletion.
+//! Reads past changes from a store by a watch, because reads cannot tell which keys a revision has written.
 
 use std::time::Duration;
 

@@ -16,8 +16,11 @@ use tokio::time::Instant;
 
 use super::replay::replay;
 
-/// A minute of a middling cluster, and a few megabytes to read.
-const REVISIONS: i64 = 2000;
+/// The sizes of the samples, in revisions. For a watch from the past, etcd loads all values since its start at once. So
+/// each sample reaches only a little further back than the one before, whose size is known.
+const SAMPLES: [i64; 10] = [8, 32, 128, 256, 384, 512, 640, 768, 896, 1000];
+/// No further sample is read if all of them together would be larger than this. Unit: bytes.
+const BYTES_MAX: usize = 8 << 20;
 /// After this time, what was read has to do.
 const READ_WITHIN: Duration = Duration::from_secs(3);
 
@@ -31,24 +34,21 @@ pub(super) struct Written {
     manager: Option<String>,
 }
 
-pub(super) async fn most_written(
-    client: &Client,
-    deadline: Option<Instant>,
-    rows: usize,
-) -> Result<Vec<Written>, CallError> {
-    let header = client.until(deadline).call_idempotent(TxnRequest::default()).await?.header;
-    let last = header.unwrap_or_default().revision;
-    let mut keys: HashMap<Vec<u8>, (usize, Option<String>)> = HashMap::new();
-    let mut count = |kv: KeyValue| {
-        let (writes, manager) = keys.entry(kv.key.to_vec()).or_default();
-        *writes += 1;
-        if let Some(object) = Value::of(&kv.value).object() {
-            *manager = object.latest_manager().map(|name| shortened(name.as_bytes()));
-        }
-    };
-    let read = async {
+/// The writes since some revision.
+#[derive(Default)]
+struct Sample {
+    /// The number of writes of each key, and its latest field manager.
+    keys: HashMap<Vec<u8>, (usize, Option<String>)>,
+    bytes: usize,
+    /// The store has no earlier writes.
+    is_all: bool,
+}
+
+impl Sample {
+    async fn read(client: &Client, first: i64, last: i64) -> Result<Self, CallError> {
+        let mut sample = Self { is_all: first == 1, ..Self::default() };
         let all = Bytes::from_static(&[0]);
-        let mut start = Some((last - REVISIONS + 1).max(1));
+        let mut start = Some(first);
         while let Some(start_revision) = start {
             let request = WatchCreateRequest {
                 key: all.clone(),
@@ -56,7 +56,44 @@ pub(super) async fn most_written(
                 start_revision,
                 ..Default::default()
             };
-            start = replay(client, request, last, &mut count).await?.map(|compacted| compacted + 1);
+            let compacted = replay(client, request, last, |kv| sample.count(&kv)).await?;
+            sample.is_all |= compacted.is_some();
+            start = compacted.map(|compacted| compacted + 1);
+        }
+        Ok(sample)
+    }
+
+    fn count(&mut self, kv: &KeyValue) {
+        self.bytes += kv.key.len() + kv.value.len();
+        let (writes, manager) = self.keys.entry(kv.key.to_vec()).or_default();
+        *writes += 1;
+        if let Some(object) = Value::of(&kv.value).object() {
+            *manager = object.latest_manager().map(|name| shortened(name.as_bytes()));
+        }
+    }
+}
+
+pub(super) async fn most_written(
+    client: &Client,
+    deadline: Option<Instant>,
+    rows: usize,
+) -> Result<Vec<Written>, CallError> {
+    let header = client.until(deadline).call_idempotent(TxnRequest::default()).await?.header;
+    let last = header.unwrap_or_default().revision;
+    let mut keys = HashMap::new();
+    let read = async {
+        let (mut previous, mut spent) = ((1, 0), 0);
+        for revisions in SAMPLES {
+            if spent + previous.1 * revisions as usize / previous.0 > BYTES_MAX {
+                break;
+            }
+            let sample = Sample::read(client, (last - revisions + 1).max(1), last).await?;
+            keys = sample.keys;
+            previous = (revisions as usize, sample.bytes);
+            spent += sample.bytes;
+            if sample.is_all {
+                break;
+            }
         }
         Ok(())
     };

@@ -40,12 +40,23 @@ impl Clock {
         UtcTime::from_seconds(self.ticks[..known].last()?.time)
     }
 
+    /// The first time that is known not to be before a revision.
+    pub(super) fn time_after(&self, revision: i64) -> Option<UtcTime> {
+        let earlier = self.ticks.partition_point(|tick| tick.last < revision);
+        UtcTime::from_seconds(self.ticks.get(earlier)?.time)
+    }
+
     /// Whether more than so many seconds are known to lie between two revisions.
     pub(crate) fn are_apart(&self, earlier: i64, later: i64, seconds: u64) -> bool {
-        let after = self.ticks.get(self.ticks.partition_point(|tick| tick.last < earlier));
-        after
+        self.time_after(earlier)
             .zip(self.time_of(later))
-            .is_some_and(|(after, later)| later.seconds() > after.time + seconds)
+            .is_some_and(|(earlier, later)| later.since(earlier).as_secs() > seconds)
+    }
+
+    /// The first revision that may have been written at a time or later.
+    pub(crate) fn first_since(&self, time: UtcTime) -> i64 {
+        let earlier = self.ticks.partition_point(|tick| tick.time < time.seconds());
+        self.ticks[..earlier].last().map_or(0, |tick| tick.last + 1)
     }
 
     /// The last revision that is known not to be after a time, and the first one that is known to be.

@@ -1,24 +1,49 @@
-//! Which deletions belong together: Kubernetes deletes the contents of a namespace, the objects of a definition, and
-//! the dependents of an owner.
+//! Which deletions follow from others: Kubernetes deletes the contents of a namespace, the objects of a definition, the
+//! dependents of an owner, and the Endpoints of a Service.
 
 use std::collections::HashMap;
 
 use kelson_kubernetes::ObjectKey;
 
-use super::index::{Deletion, Index, PAUSE_MAX};
+use super::index::{Deletion, Index};
 use super::layout::Layout;
 
 /// Longer chains of owners are circles.
 pub(super) const DEPTH_MAX: usize = 16;
 
+/// A deletion, and its links to others. The links are positions in [`Deletions::all`].
+pub(super) struct Linked<'a> {
+    pub(super) deletion: &'a Deletion,
+    pub(super) key: ObjectKey<'a>,
+    /// The deletion of its namespace or its definition, if that was in progress.
+    pub(super) container: Option<usize>,
+    /// That deletion, and those of its owners.
+    pub(super) causes: Vec<usize>,
+}
+
+impl Linked<'_> {
+    /// Whether a user or a tool has asked for it, and not a controller of Kubernetes as part of its routine.
+    pub(super) fn is_requested(&self) -> bool {
+        let Self { deletion: Deletion { object, .. }, key, causes, .. } = self;
+        let is_routine = object.is_generated
+            || key.is_published()
+            || key.resource.is_transient()
+            || key.resource.is_made_for_owner() && !object.owners.is_empty();
+        causes.is_empty() && object.is_object() && !is_routine
+    }
+
+    /// The namespace that it is in, or that it deletes.
+    pub(super) fn namespace(&self) -> Option<&str> {
+        self.key.namespace.or(self.key.is_namespace().then_some(self.key.name))
+    }
+}
+
 /// The deletions of one cluster in a history.
 pub(crate) struct Deletions<'a> {
     pub(crate) index: &'a Index,
     pub(crate) layout: &'a Layout,
-    /// In the order of their beginnings, each with the parts of its key.
-    all: Vec<(&'a Deletion, ObjectKey<'a>)>,
-    /// The deletion that has led to each, which may be itself.
-    causes: Vec<usize>,
+    /// In the order of their beginnings.
+    pub(super) all: Vec<Linked<'a>>,
 }
 
 impl<'a> Deletions<'a> {
@@ -33,68 +58,54 @@ impl<'a> Deletions<'a> {
             by_key.entry(&deletion.key).or_default().push(at);
             by_id.entry(deletion.object.id).or_default().push(at);
         }
-        let parent = |(own, key): &(&Deletion, ObjectKey<'_>)| {
+        let link = |&(deletion, key): &(&'a Deletion, ObjectKey<'a>)| {
             let last = |found: Option<&Vec<usize>>| {
                 let found = found?;
-                found[..found.partition_point(|at| all[*at].0.began <= own.began)].last().copied()
+                let begun = found.partition_point(|at| all[*at].0.earliest() <= deletion.began);
+                found[..begun].last().copied()
             };
             let of_key = |key: Option<String>| last(by_key.get(key?.as_bytes()));
-            let lasts = |end: Option<i64>| end.is_none_or(|end| own.began <= end);
+            let lasts = |end: Option<i64>| end.is_none_or(|end| deletion.began <= end);
             let containers = [key.namespace_key(), key.definition_key()].map(of_key);
-            let container = containers.into_iter().flatten().find(|at| lasts(all[*at].0.ended));
-            let owners = own.object.owners.iter().map(|owner| last(by_id.get(owner)));
-            let mut owners = owners.chain([of_key(key.service_key())]).flatten();
+            let containers = containers.into_iter().flatten().filter(|at| lasts(all[*at].0.ended));
+            let mut causes = Vec::from_iter(containers);
+            let container = causes.first().copied();
+            let owners = deletion.object.owners.iter().map(|owner| last(by_id.get(owner)));
+            let owners = owners.chain([of_key(key.service_key())]).flatten();
             // To delete a claim when it is scaled down, a StatefulSet makes its pod the owner. That is no routine.
             let is_scaled_down = |owner: &ObjectKey<'_>| {
                 (key.resource.0, owner.resource.0) == ("persistentvolumeclaims", "pods")
                     && key.name.ends_with(owner.name)
             };
-            container.or_else(|| {
-                owners.find(|at| lasts(all[*at].0.undone) && !is_scaled_down(&all[*at].1))
-            })
+            causes.extend(
+                owners.filter(|at| lasts(all[*at].0.undone) && !is_scaled_down(&all[*at].1)),
+            );
+            Linked { deletion, key, container, causes }
         };
-        let parents = Vec::from_iter(all.iter().map(parent));
-        let cause = |at| (0..DEPTH_MAX).fold(at, |at: usize, _| parents[at].unwrap_or(at));
-        let causes = (0..all.len()).map(cause).collect();
-        Self { index, layout, all, causes }
+        Self { index, layout, all: all.iter().map(link).collect() }
     }
 
-    /// The last deletion of a key, and the one that has led to it.
-    pub(crate) fn last_of(&self, key: &[u8]) -> Option<[&'a Deletion; 2]> {
-        let at = self.all.iter().rposition(|(deletion, _)| *deletion.key == *key)?;
-        Some([self.all[at].0, self.all[self.causes[at]].0])
+    /// The deletion that has led to another one, which may be that one itself.
+    pub(super) fn origin(&self, at: usize) -> usize {
+        (0..DEPTH_MAX).fold(at, |at, _| self.all[at].causes.first().copied().unwrap_or(at))
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = &'a Deletion> {
-        self.all.iter().map(|it| it.0)
+    /// The deletions of a key, the oldest first.
+    pub(crate) fn of_key(&self, key: &[u8]) -> Vec<&'a Deletion> {
+        self.all.iter().map(|it| it.deletion).filter(|it| *it.key == *key).collect()
     }
 
-    /// Those that somebody has asked for, each with the number and the bytes of all objects that it has taken.
-    pub(crate) fn requested(&self) -> Vec<(&'a Deletion, ObjectKey<'a>, [usize; 2])> {
-        let mut sizes = vec![[0, 0]; self.all.len()];
-        for ((deletion, _), cause) in self.all.iter().zip(&self.causes) {
-            sizes[*cause][0] += 1;
-            sizes[*cause][1] += deletion.object.bytes;
+    /// Whether a deletion is one of those that [`Index::note_missing`] has added.
+    pub(crate) fn is_after_end(&self, deletion: &Deletion) -> bool {
+        deletion.began > self.index.last
+    }
+
+    /// The command that undoes exactly one deletion. `flags` are those for the source and the connection.
+    pub(crate) fn command(&self, deletion: &Deletion, flags: &str) -> String {
+        let words = self.layout.words(&deletion.key, &deletion.object.kind);
+        match self.is_after_end(deletion) {
+            true => format!("kelson undo {words}{flags}"),
+            false => format!("kelson undo {words} --since {0} --until {0}{flags}", deletion.began),
         }
-        let is_requested = |at: &usize| {
-            let (deletion, key) = &self.all[*at];
-            let is_routine = key.resource.is_made_for_owner() && !deletion.object.owners.is_empty();
-            self.causes[*at] == *at && !is_routine && !key.resource.is_transient()
-        };
-        (0..self.all.len())
-            .filter(is_requested)
-            .map(|at| (self.all[at].0, self.all[at].1, sizes[at]))
-            .collect()
-    }
-
-    /// The requested deletions of objects without an owner in a namespace.
-    pub(crate) fn ownerless_in(&self, namespace: &str) -> Vec<&'a Deletion> {
-        let own = self.requested().into_iter().filter(|it| it.1.namespace == Some(namespace));
-        own.map(|it| it.0).filter(|deletion| deletion.object.owners.is_empty()).collect()
-    }
-
-    /// Whether one deletion follows another so closely that one command may have asked for both.
-    pub(crate) fn follows(&self, earlier: &Deletion, later: &Deletion) -> bool {
-        !self.index.clock.are_apart(earlier.began, later.began, PAUSE_MAX)
     }
 }

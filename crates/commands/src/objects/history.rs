@@ -14,6 +14,8 @@ use kelson_storage::RevisionKey;
 /// A snapshot, and what else is known about its revisions.
 pub(crate) struct History {
     pub(crate) database: Database,
+    /// The snapshots that continue it, the oldest first.
+    later: Vec<Database>,
     /// The first revision whose state it has.
     pub(crate) first: i64,
     /// When the cluster had which revision, if its change log tells.
@@ -24,7 +26,7 @@ impl History {
     pub(crate) fn of(database: Database) -> Result<Self, Box<dyn Error>> {
         let compactions = database.metadata()?.compactions;
         let first = compactions.scheduled.max(compactions.finished).unwrap_or(0).max(1);
-        Ok(Self { database, first, time_index: Vec::new() })
+        Ok(Self { database, later: Vec::new(), first, time_index: Vec::new() })
     }
 
     /// Takes the snapshot that a plan has written. The compactions after its backup have removed none of its rows.
@@ -35,9 +37,18 @@ impl History {
     ) -> Result<Self, Box<dyn Error>> {
         Ok(Self {
             database: Database::open(path)?,
+            later: Vec::new(),
             first: plan.point.base.compact_revision.max(1),
             time_index: plan.point.time_index(repository)?,
         })
+    }
+
+    /// Appends a history that begins no later than this one ends.
+    pub(crate) fn append(&mut self, next: Self) {
+        self.later.push(next.database);
+        self.later.extend(next.later);
+        self.time_index.extend(next.time_index);
+        self.time_index.sort_by_key(|entry| (entry.revision, entry.time));
     }
 
     /// Calls `each` for all rows in their order. A deletion has the version 0.
@@ -45,11 +56,20 @@ impl History {
         &self,
         mut each: impl FnMut(RevisionKey, KeyValue) -> Result<(), Box<dyn Error>>,
     ) -> Result<(), Box<dyn Error>> {
-        self.database.for_each_row(|row| {
-            let damaged = |error| format!("revision {} is damaged: {error}", row.key.main);
-            let kv = KeyValue::decode(row.kv).map_err(damaged)?;
-            let version = if row.tombstone { 0 } else { kv.version };
-            each(row.key, KeyValue { mod_revision: row.key.main, version, ..kv })
-        })
+        let mut reached = 0;
+        for database in std::iter::once(&self.database).chain(&self.later) {
+            let known = reached;
+            database.for_each_row(|row| {
+                if row.key.main <= known {
+                    return Ok(());
+                }
+                reached = row.key.main;
+                let damaged = |error| format!("revision {} is damaged: {error}", row.key.main);
+                let kv = KeyValue::decode(row.kv).map_err(damaged)?;
+                let version = if row.tombstone { 0 } else { kv.version };
+                each(row.key, KeyValue { mod_revision: row.key.main, version, ..kv })
+            })?;
+        }
+        Ok(())
     }
 }

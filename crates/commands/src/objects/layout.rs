@@ -34,6 +34,11 @@ impl Layout {
         Self { prefix: prefix.to_owned(), inner: inner.cloned().collect() }
     }
 
+    /// The layout for keys that are no objects: it parses none.
+    pub(crate) fn plain() -> Self {
+        Self { prefix: String::new(), inner: vec![String::new()] }
+    }
+
     /// Chooses among the prefixes that have namespaces. `given` is the value of `--etcd-prefix`.
     pub(crate) fn choose(prefixes: &BTreeSet<String>, given: Option<&str>) -> Result<Self, String> {
         // kube-apiserver cleans its flag in the same way.

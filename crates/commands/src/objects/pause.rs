@@ -10,7 +10,6 @@ use kelson_backup::UtcTime;
 use kelson_kubernetes::LeaderLease;
 
 use crate::live::{Live, Put, failure};
-use crate::tools::out;
 
 const HOLDER: &str = "kelson-undo";
 /// Also that of kube-controller-manager.
@@ -76,14 +75,14 @@ impl Pause {
     }
 
     /// Tells what [`Self::begin`] would do, and fails if that would.
-    pub(super) fn announce(&self, live: &Live<'_>) -> Result<(), String> {
-        if self.is_needed(live)? {
-            out(
-                "would pause kube-controller-manager by holding its Lease: the active one exits, and must be \
-                 restarted, as the kubelet and systemd do\n",
-            );
-        }
-        Ok(())
+    pub(super) fn announcement(&self, live: &Live<'_>) -> Result<&'static str, String> {
+        Ok(match self.is_needed(live)? {
+            true => {
+                "pause kube-controller-manager by holding its Lease: the active one exits, and must be restarted, as \
+                 the kubelet and systemd do"
+            }
+            false => "",
+        })
     }
 
     /// Returns when no controller manager leads.

@@ -1,139 +1,221 @@
-//! Tells what comes back, and what does not.
+//! Tells what is going to be written, and afterwards what is back and what is not.
 
 use std::collections::BTreeMap;
 
 use kelson_kubernetes::Value;
-use kelson_report::text::shown;
+use kelson_report::text::{quoted, shown};
 
-use super::plan::{Fate, Plan};
+use super::check::{Fate, Refusal, Warning};
+use super::diff::diff;
+use super::listing::{Nearby, Row};
+use super::plan::Plan;
 use super::request::Request;
-use crate::tools::out;
+use super::saved::Id;
+use super::selection::{Doubt, Role};
+use crate::live::Live;
 
-/// Objects that are named in one list. The others are counted.
+/// Lines of one list, outside a dry run. The others are counted.
 const NAMED_MAX: usize = 100;
+/// The same for what is not restored, where that is no failure.
+const ASIDE_MAX: usize = 20;
 
 /// Each on a line of its own.
-pub(super) fn listed(mut lines: Vec<String>) -> String {
+fn listed(mut lines: Vec<String>, most: usize) -> String {
     let count = lines.len();
-    if count > NAMED_MAX {
-        lines.truncate(NAMED_MAX);
-        lines.push(format!("and {} more", count - NAMED_MAX));
+    if count > most {
+        lines.truncate(most);
+        lines.push(format!("and {} more", count - most));
     }
     lines.iter().map(|line| format!("\n  {line}")).collect()
 }
 
-/// A line for each write, in their order.
-pub(super) fn print_writes(plan: &Plan<'_>, request: &Request<'_>) {
-    for (id, fate) in plan.writes() {
-        let verb = match fate {
-            _ if request.speaks_of_keys => "",
-            Fate::Changed => "revert   ",
-            Fate::Replacing => "replace  ",
-            _ => "restore  ",
-        };
-        out(&format!("{verb}{}\n", plan.snapshot.title(id, request)));
-    }
+fn with_commands(rows: &[Row]) -> Vec<String> {
+    rows.iter().map(|row| format!("{}: {}", row.deleted, row.command)).collect()
 }
 
-/// Prints the numbers.
-pub(super) fn print_counts(plan: &Plan<'_>, request: &Request<'_>) {
-    let snapshot = plan.snapshot;
-    let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
-    let mut others: BTreeMap<&str, usize> = BTreeMap::new();
-    for (&id, fate) in &plan.fates {
-        let remark = match fate {
-            Fate::Missing | Fate::Changed | Fate::Replacing => {
-                let kind = [snapshot.kind(id), snapshot.resource(id).0]
-                    .into_iter()
-                    .find(|it| !it.is_empty());
-                *kinds.entry(shown(kind.unwrap_or("other keys").as_bytes())).or_default() += 1;
+/// The plan: a line for each write with the diff of what it overwrites, what is left out, and what is not selected.
+pub(super) fn plan(
+    live: &Live<'_>,
+    plan: &Plan<'_>,
+    nearby: &Nearby,
+    request: &Request<'_>,
+) -> Result<String, String> {
+    let saved = plan.saved;
+    let limit = |most| if request.is_dry { usize::MAX } else { most };
+    let mut text = String::new();
+    let mut counts = [0, 0];
+    let mut left_out: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for &id in &plan.order {
+        let fate = &plan.fates[id];
+        let verb = match fate {
+            Fate::Create => "restore  ",
+            Fate::Revert => "revert   ",
+            Fate::Replace => "replace  ",
+            Fate::Resume => "resume   ",
+            Fate::Wait => "later    ",
+            Fate::LeftOut(reason) => {
+                left_out.entry(reason).or_default().push(saved.title(id));
                 continue;
             }
-            Fate::Exists
-                if !request.reverts && request.speaks_of_keys && snapshot.roots.contains(&id) =>
-            {
-                "exist and stay as they are; --overwrite replaces them"
-            }
-            Fate::Exists if !request.reverts && snapshot.roots.contains(&id) => {
-                "exist and stay as they are; to undo a change, add a --to-revision from `kelson history`"
-            }
-            Fate::Exists => "exist and stay as they are",
-            Fate::Obsolete => {
-                "stay deleted, because they were terminating, or their owners have deleted them"
-            }
-            Fate::Orphaned => "stay deleted, because their owners were recreated",
-            Fate::Expired => "stay deleted, because their leases have ended",
-            Fate::Recreated | Fate::Blocked(_) => continue,
+            _ => continue,
         };
-        *others.entry(remark).or_default() += 1;
+        // Many creations must not push an overwrite out of the list.
+        let overwrites = !matches!(fate, Fate::Create | Fate::Wait);
+        counts[usize::from(overwrites)] += 1;
+        if counts[usize::from(overwrites)] > limit(NAMED_MAX) {
+            continue;
+        }
+        let verb = if request.speaks_of_keys { "" } else { verb };
+        let remark = if *fate == Fate::Wait { ", when the old pods are gone" } else { "" };
+        text += &format!("{verb}{}{remark}\n", saved.title(id));
+        if overwrites
+            && let Some(now) =
+                live.get(std::slice::from_ref(&saved.items[id].key), false)?.pop().flatten()
+            && let Some(value) = saved.bytes(id)?
+        {
+            // A revert keeps the status, so that is no part of its diff.
+            let reverted =
+                kelson_kubernetes::reverted(&value, &now.value).filter(|_| *fate == Fate::Revert);
+            text += &diff(&now.value, &reverted.unwrap_or(value), saved.kind(id) == "Secret");
+        }
     }
-    if !kinds.is_empty() {
+    let more: usize = counts.iter().map(|count| count.saturating_sub(limit(NAMED_MAX))).sum();
+    if more > 0 {
+        text += &format!("and {more} more; --dry-run lists all\n");
+    }
+    for (reason, titles) in left_out {
+        text += &format!("Left out, because {reason}:{}\n", listed(titles, limit(ASIDE_MAX)));
+    }
+    if !nearby.rows.is_empty() {
+        let lines = listed(with_commands(&nearby.rows), limit(ASIDE_MAX));
+        text += &format!("Other deletions of that time, which are not selected:{lines}\n");
+    }
+    if let Some(revision) = nearby.compacted {
+        text += &format!(
+            "Deletions up to revision {revision}, shortly before the interval, are compacted and not known.\n"
+        );
+    }
+    for (&id, warning) in &plan.warnings {
+        if let Warning::Note(note) = warning {
+            text += &format!("Note on {}: {note}.\n", saved.title(id));
+        }
+    }
+    Ok(text)
+}
+
+/// The numbers. What is left out does not count.
+pub(super) fn counts(plan: &Plan<'_>, request: &Request<'_>) -> String {
+    let saved = plan.saved;
+    let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
+    let is_written = |id: &Id| plan.fates[*id].is_written() || plan.fates[*id] == Fate::Wait;
+    for id in saved.ids().filter(is_written) {
+        let kind = [saved.kind(id), saved.resource(id).0].into_iter().find(|it| !it.is_empty());
+        *kinds.entry(shown(kind.unwrap_or("other keys").as_bytes())).or_default() += 1;
+    }
+    let mut text = String::new();
+    if saved.ids().filter(is_written).any(|id| saved.parts(id).is_some()) {
         let rows = kinds.iter().map(|(kind, count)| [kind.clone(), count.to_string()]);
         let titles = ["KIND", "COUNT"].map(str::to_owned);
-        out(&kelson_report::text::columns(std::iter::once(titles).chain(rows), &[1]));
+        text += &kelson_report::text::columns(std::iter::once(titles).chain(rows), &[1]);
     }
     let verb = if request.is_dry { "would restore" } else { "restored" };
     let noun = if request.speaks_of_keys { "keys" } else { "objects" };
-    out(&format!("{verb} {} of {} {noun}\n", kinds.values().sum::<usize>(), plan.fates.len()));
-    let replaced = plan.writes().filter(|it| *it.1 == Fate::Replacing).map(|it| it.0);
-    for claim in replaced.filter(|id| snapshot.resource(*id).0 == "persistentvolumeclaims") {
-        let title = snapshot.title(claim, request);
-        out(&format!(
-            "a running pod keeps the volume that it has mounted: delete those that use {title}\n"
-        ));
+    let total =
+        plan.fates.iter().filter(|it| !matches!(it, Fate::LeftOut(_) | Fate::Unrelated)).count();
+    text += &format!("{verb} {} of {total} {noun}\n", kinds.values().sum::<usize>());
+    match plan.fates.iter().filter(|fate| **fate == Fate::Exists).count() {
+        0 => text,
+        count => text + &format!("{count} exist and stay as they are\n"),
     }
-    others.iter().for_each(|(remark, count)| out(&format!("{count} {remark}\n")));
 }
 
-/// A text for each reason why the plan is not back as a whole. `command` repeats it.
-pub(super) fn problems(plan: &Plan<'_>, request: &Request<'_>, command: &str) -> Vec<String> {
-    let snapshot = plan.snapshot;
-    let title = |id| snapshot.title(id, request);
-    let mut recreated = Vec::new();
-    let mut blocked = Vec::new();
-    for &id in plan.order.iter().rev() {
-        let is_named = snapshot.roots.contains(&id);
-        match &plan.fates[&id] {
-            Fate::Recreated if *snapshot.value(id) == Value::Opaque => {
-                recreated.push(format!(
-                    "{} (or has changed it after an earlier undo: it is encrypted)",
-                    title(id)
+/// The reason for a refusal, and the commands that overcome it.
+fn explain(plan: &Plan<'_>, id: Id, refusal: &Refusal, request: &Request<'_>) -> String {
+    let saved = plan.saved;
+    let item = &saved.items[id];
+    let Request { flags, point, .. } = request;
+    let undo = format!("kelson undo {}", saved.layout.words(&item.key, saved.kind(id)));
+    match refusal {
+        Refusal::Because(reason) => reason.clone(),
+        Refusal::Claims(names) => {
+            let words = names.iter().map(|name| {
+                quoted(&format!("persistentvolumeclaim/{}", shown(name.as_bytes()))).into_owned()
+            });
+            format!(
+                "claims of its pods are deleted, so it would start with empty ones. Create new claims with their names, \
+                 or restore them with it: {undo} {}{point}{flags}",
+                Vec::from_iter(words).join(" ")
+            )
+        }
+        Refusal::Doubt(Doubt::Several(revisions)) => {
+            let commands =
+                revisions.iter().map(|it| format!("\n    {undo} --since {it} --until {it}{flags}"));
+            format!(
+                "different objects with this name were deleted. Choose one, the oldest first:{}",
+                String::from_iter(commands)
+            )
+        }
+        Refusal::Doubt(Doubt::MaybeMarked(revision)) => format!(
+            "it was changed before it was removed, and encryption at rest hides whether that began its deletion, as it \
+             does with a finalizer and with `helm uninstall`. Choose:\n    before the change: {undo} --to-revision {}{flags}\
+             \n    its last version: {undo} --to-revision {}{flags}",
+            (revision - 1).max(saved.index.first),
+            item.selected.version
+        ),
+        Refusal::Doubt(Doubt::DeletedAgain) => {
+            format!(
+                "it came back after this deletion, and was deleted again. For its last version: {undo}{flags}"
+            )
+        }
+    }
+}
+
+/// A text for each reason why not everything that is selected has its saved content.
+pub(super) fn problems(plan: &Plan<'_>, nearby: &Nearby, request: &Request<'_>) -> Vec<String> {
+    let saved = plan.saved;
+    let mut conflicts = Vec::new();
+    let mut refusals = Vec::new();
+    let mut ids = Vec::from_iter(plan.order.iter().rev().copied());
+    ids.sort_by_key(|id| saved.items[*id].selected.role == Role::Linked);
+    for id in ids {
+        match &plan.fates[id] {
+            Fate::Conflict(reason) if *saved.value(id) == Value::Opaque => conflicts.push(format!(
+                "{}: {reason}, as far as its encryption lets one tell",
+                saved.title(id)
+            )),
+            Fate::Conflict(reason) => conflicts.push(format!("{}: {reason}", saved.title(id))),
+            Fate::Refused(refusal) => {
+                refusals.push(format!(
+                    "{}: {}",
+                    saved.title(id),
+                    explain(plan, id, refusal, request)
                 ));
-            }
-            Fate::Recreated => recreated.push(title(id)),
-            Fate::Blocked(reason) => blocked.push(format!("{}: {reason}", title(id))),
-            Fate::Obsolete if is_named => {
-                blocked.push(format!("{}: it was terminating at the recovery point", title(id)))
-            }
-            Fate::Expired if is_named => {
-                blocked.push(format!("{}: its lease has ended", title(id)))
             }
             _ => {}
         }
     }
-    let mut problems = Vec::new();
-    if !blocked.is_empty() {
-        let count = blocked.len();
-        problems.push(format!(
-            "{count} of {} objects cannot be brought back:{}",
-            plan.fates.len(),
-            listed(blocked)
-        ));
-    }
-    if !recreated.is_empty() {
-        problems.push(format!(
-            "somebody has recreated these, so the old ones are not back:{}\nTo replace the new ones, pause the tool \
-             that has made them, and run: {command} --to-revision {} --overwrite",
-            listed(recreated),
-            request.revision
-        ));
-    }
-    if !plan.lost_volumes.is_empty() {
-        problems.push(format!(
-            "these claims will not find their data, which are in no backup:{}\nIf the disk of a deleted volume still exists, \
-             undo persistentvolume/NAME too. For an empty one, delete the claim",
-            listed(plan.lost_volumes.iter().map(|(id, loss)| format!("{}: {loss}", title(*id))).collect())
-        ));
-    }
-    problems
+    let losses = Vec::from_iter(plan.warnings.iter().filter_map(|(id, warning)| match warning {
+        Warning::Data(loss) => Some(format!("{}: {loss}", saved.title(*id))),
+        Warning::Note(_) => None,
+    }));
+    let stopped = if request.are_controllers_stopped { " --controllers-stopped" } else { "" };
+    let overwrite = format!(
+        "\nTo see the differences, add --overwrite --dry-run. To overwrite them, pause the tool that has written them, \
+         and run: {}{stopped} --overwrite",
+        request.command
+    );
+    let all = [
+        ("these cannot be brought back", refusals, ""),
+        ("these exist with other content, and stay as they are", conflicts, &overwrite),
+        ("these claims may not find their data, which are in no backup", losses, ""),
+        (
+            "encryption at rest hides whether these were deleted as dependents of a named object, so they stay deleted",
+            with_commands(&nearby.possible_dependents),
+            "",
+        ),
+    ];
+    let found = all.into_iter().filter(|(_, lines, _)| !lines.is_empty());
+    found
+        .map(|(title, lines, advice)| format!("{title}:{}{advice}", listed(lines, NAMED_MAX)))
+        .collect()
 }

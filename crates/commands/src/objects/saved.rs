@@ -1,32 +1,34 @@
-//! The objects at the recovery point, and which of them belong to the ones that the user has named.
+//! The selected versions, read from the history, and the objects that each of them depends on.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::error::Error;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
 
 use bytes::Bytes;
 use kelson_api::mvccpb::KeyValue;
-use kelson_kubernetes::{ObjectKey, Owner, Resource, Value};
+use kelson_kubernetes::{ObjectKey, Owner, Resource, Value, encryption_key};
 use kelson_report::text::shown;
-use kelson_storage::RevisionKey;
 
 use super::history::History;
 use super::index::{Index, digest};
 use super::layout::Layout;
 use super::request::Request;
+use super::selection::{Role, Selected, Selection};
+use crate::room::{Room, lacks_room};
 
-/// An index into [`Snapshot::objects`].
+/// An index into [`Saved::items`].
 pub(super) type Id = usize;
 
 /// A version of a key, without its bytes.
+#[derive(Clone, Debug)]
 pub(super) struct Version {
     pub(super) value: Value,
     pub(super) digest: u64,
     pub(super) created: i64,
-    pub(super) modified: i64,
+    /// The provider and the name of the key that it is encrypted with.
+    pub(super) encryption_key: Option<Box<[u8]>>,
 }
 
 impl Version {
@@ -39,100 +41,134 @@ impl Version {
             value,
             digest: digest(&kv.value),
             created: kv.create_revision,
-            modified: kv.mod_revision,
+            encryption_key: encryption_key(&kv.value).map(Box::from),
         }
     }
 
-    /// Whether both are known to be of one object.
-    pub(super) fn is_same_object(&self, other: &Self) -> bool {
-        match self.value.object().zip(other.value.object()) {
-            Some((own, other)) => own.uid == other.uid,
-            None => self.digest == other.digest || self.created == other.created,
+    /// Whether it is known to be of the saved object, or of the object that an undo has made of that.
+    pub(super) fn is_same_object(&self, saved: &Self) -> bool {
+        match self.value.object().zip(saved.value.object()) {
+            Some((own, saved)) => own.uid == saved.uid || own.uid == saved.restored_uid(),
+            None => self.digest == saved.digest || self.created == saved.created,
         }
     }
 }
 
-/// A key that exists at the recovery point.
-pub(super) struct Saved {
+/// The offset and the length of a value in [`Saved::file`].
+type Span = (u64, usize);
+
+/// A selected key.
+pub(super) struct Item {
     pub(super) key: Bytes,
+    pub(super) selected: Selected,
     pub(super) version: Version,
-    /// The value itself, if the user has named the key and it may go back.
-    pub(super) bytes: Option<Bytes>,
     pub(super) lease: i64,
-    row: RevisionKey,
+    /// `None` if a controller recreates it, so that it is never written.
+    span: Option<Span>,
 }
 
-/// The keys that may be related to the named ones.
-pub(super) struct Snapshot<'a> {
+/// An object that a selected one depends on.
+pub(super) struct Relative<'a> {
+    pub(super) key: Bytes,
+    /// The reference, if it is an owner that is named by one.
+    pub(super) reference: Option<&'a Owner>,
+}
+
+/// The selected versions. Their values are in a file without a name, because they are written in another order than
+/// they are read.
+pub(super) struct Saved<'a> {
+    pub(super) index: &'a Index,
     pub(super) layout: &'a Layout,
     /// By their keys.
-    pub(super) objects: Vec<Saved>,
-    /// The named ones.
-    pub(super) roots: BTreeSet<Id>,
-    /// The owners of each that were found.
-    pub(super) owners: Vec<Vec<Id>>,
-    /// The namespace and the definition of each.
-    pub(super) containers: Vec<[Option<Id>; 2]>,
+    pub(super) items: Vec<Item>,
+    /// The earlier values of each key, if the user has asked for them.
+    earlier: HashMap<Bytes, Vec<Span>>,
+    /// The keys of owners, by their UIDs.
+    owner_keys: HashMap<String, Bytes>,
+    speaks_of_keys: bool,
+    file: File,
 }
 
-impl<'a> Snapshot<'a> {
+impl<'a> Saved<'a> {
     pub(super) fn read(
         history: &History,
-        index: &Index,
-        layout: &'a Layout,
+        selection: &Selection<'a>,
         request: &Request<'_>,
     ) -> Result<Self, Box<dyn Error>> {
-        let named = layout.parse(request.key);
-        let namespace = named.and_then(|it| {
-            let is_closed =
-                || it.is_namespace() && !request.is_prefix && !index.owns_elsewhere(layout, &it);
-            it.namespace.or_else(|| is_closed().then_some(it.name))
-        });
-        let is_related = |key: &[u8]| match layout.parse(key) {
-            Some(key) => key.namespace.zip(namespace).is_none_or(|(own, named)| own == named),
-            None => request.names(key),
+        let (index, layout) = (selection.deletions.index, selection.deletions.layout);
+        let mut file = tempfile::tempfile_in(request.work_dir).map_err(lacks_room)?;
+        let mut room = Room::new(request.work_dir);
+        let mut length = 0;
+        let mut keep = |value: &[u8]| {
+            room.take(value.len() as u64)
+                .and_then(|()| file.write_all(value))
+                .map_err(lacks_room)?;
+            length += value.len() as u64;
+            Ok::<_, String>((length - value.len() as u64, value.len()))
         };
-        let mut objects = BTreeMap::new();
+        let mut items = Vec::new();
+        let mut earlier: HashMap<Bytes, Vec<Span>> = HashMap::new();
         history.for_each(|row, kv| {
-            if row.main > request.revision || !is_related(&kv.key) {
+            let Some((key, selected)) = selection.keys.get_key_value(&kv.key) else {
                 return Ok(());
+            };
+            if kv.version > 0 && row.main == selected.version {
+                let version = Version::of(&kv);
+                let is_generated = version.value.object().is_some_and(|it| it.is_generated);
+                let is_needed = !is_generated || selected.role == Role::Named;
+                let span = is_needed.then(|| keep(&kv.value)).transpose()?;
+                let selected = selected.clone();
+                items.push(Item { key: key.clone(), selected, version, lease: kv.lease, span });
+            } else if kv.version > 0 && row.main < selected.version && request.has_history {
+                earlier.entry(key.clone()).or_default().push(keep(&kv.value)?);
             }
-            if kv.version == 0 {
-                objects.remove(&kv.key);
-                return Ok(());
-            }
-            // The row would stay in memory with a part of it.
-            let key = Bytes::copy_from_slice(&kv.key);
-            let bytes = (request.reverts && key == request.key).then(|| kv.value.clone());
-            objects.insert(
-                key.clone(),
-                Saved { key, version: Version::of(&kv), bytes, lease: kv.lease, row },
-            );
             Ok(())
         })?;
-        let objects = Vec::from_iter(objects.into_values());
-        let roots = (0..objects.len()).filter(|id| request.names(&objects[*id].key)).collect();
-        let mut snapshot =
-            Self { layout, objects, roots, owners: Vec::new(), containers: Vec::new() };
-        snapshot.owners = snapshot.find_owners();
-        let containers = snapshot.ids().map(|id| {
-            let keys = snapshot.parts(id).map(|key| [key.namespace_key(), key.definition_key()]);
-            keys.unwrap_or_default().map(|key| snapshot.find(key?.as_bytes()))
+        if items.len() != selection.keys.len() {
+            return Err("the snapshot has changed while it was read".into());
+        }
+        items.sort_unstable_by(|one, other| one.key.cmp(&other.key));
+        let references = items.iter().flat_map(|item| {
+            let namespace = layout.parse(&item.key).and_then(|key| key.namespace);
+            let owners = item.version.value.object().into_iter().flat_map(|it| &it.owners);
+            owners.map(move |owner| (namespace, owner))
         });
-        snapshot.containers = containers.collect();
-        Ok(snapshot)
+        let owner_keys = index.find_owners(layout, &Vec::from_iter(references));
+        let speaks_of_keys = request.speaks_of_keys;
+        Ok(Self { index, layout, items, earlier, owner_keys, speaks_of_keys, file })
+    }
+
+    fn bytes_at(&self, (offset, length): Span) -> Result<Bytes, String> {
+        let mut value = vec![0; length];
+        let read = self.file.read_exact_at(&mut value, offset);
+        read.map(|()| value.into()).map_err(|error| format!("read a saved value: {error}"))
+    }
+
+    /// The saved value, unless a controller recreates the object.
+    pub(super) fn bytes(&self, id: Id) -> Result<Option<Bytes>, String> {
+        self.items[id].span.map(|span| self.bytes_at(span)).transpose()
+    }
+
+    /// The values before the saved one, the oldest first.
+    pub(super) fn earlier(&self, id: Id) -> impl Iterator<Item = Result<Bytes, String>> {
+        self.earlier.get(&self.items[id].key).into_iter().flatten().map(|span| self.bytes_at(*span))
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = Id> + use<> {
-        0..self.objects.len()
+        0..self.items.len()
     }
 
     pub(super) fn find(&self, key: &[u8]) -> Option<Id> {
-        self.objects.binary_search_by(|object| object.key[..].cmp(key)).ok()
+        self.items.binary_search_by(|item| item.key[..].cmp(key)).ok()
     }
 
+    /// `None`: it is a plain key. A value that is no object counts as one only if the user has asked for its key.
     pub(super) fn parts(&self, id: Id) -> Option<ObjectKey<'_>> {
-        self.layout.parse(&self.objects[id].key)
+        let Item { key, selected, version, lease, .. } = &self.items[id];
+        let is_plain = self.speaks_of_keys
+            && selected.role != Role::Linked
+            && (version.value == Value::Other || *lease != 0);
+        self.layout.parse(key).filter(|_| !is_plain)
     }
 
     pub(super) fn resource(&self, id: Id) -> Resource<'_> {
@@ -140,7 +176,7 @@ impl<'a> Snapshot<'a> {
     }
 
     pub(super) fn value(&self, id: Id) -> &Value {
-        &self.objects[id].version.value
+        &self.items[id].version.value
     }
 
     /// Empty if it cannot be read.
@@ -148,125 +184,56 @@ impl<'a> Snapshot<'a> {
         self.value(id).object().map_or("", |object| &object.kind)
     }
 
-    /// For people.
-    pub(super) fn title(&self, id: Id, request: &Request<'_>) -> String {
-        match request.speaks_of_keys {
-            true => shown(&self.objects[id].key),
-            false => self.layout.title(&self.objects[id].key, self.kind(id)),
+    /// The name of any key for people.
+    pub(super) fn title_of(&self, key: &[u8]) -> String {
+        match self.speaks_of_keys {
+            true => shown(key),
+            false => self.layout.title(key, self.index.kind_of(key)),
         }
     }
 
-    /// The claims that a pod mounts.
-    pub(super) fn claims_of(&self, pod: Id) -> impl Iterator<Item = Id> {
-        let names = self.value(pod).object().into_iter().flat_map(|object| &object.claims);
-        names.filter_map(move |name| {
-            let key = ObjectKey {
-                resource: Resource("persistentvolumeclaims"),
-                name: name.as_str(),
-                ..self.parts(pod)?
-            };
-            self.find(key.join().as_bytes())
-        })
+    pub(super) fn title(&self, id: Id) -> String {
+        self.title_of(&self.items[id].key)
     }
 
-    /// What Kubernetes deletes an object with.
-    pub(super) fn above(&self, id: Id) -> impl Iterator<Item = Id> {
-        self.containers[id].into_iter().flatten().chain(self.owners[id].iter().copied())
+    /// The keys of its namespace and its definition, as far as the history knows them.
+    pub(super) fn containers(&self, id: Id) -> [Option<Bytes>; 2] {
+        let keys = self.parts(id).map(|key| [key.namespace_key(), key.definition_key()]);
+        keys.unwrap_or_default().map(|key| key.map(Bytes::from).filter(|it| self.index.has_key(it)))
     }
 
-    /// These objects, and all that Kubernetes deletes with them.
-    pub(super) fn with_dependents(&self, roots: impl IntoIterator<Item = Id>) -> BTreeSet<Id> {
-        let mut dependents: HashMap<Id, Vec<Id>> = HashMap::new();
-        for id in self.ids() {
-            self.above(id).for_each(|above| dependents.entry(above).or_default().push(id));
-        }
-        let mut all = BTreeSet::new();
-        let mut next = Vec::from_iter(roots);
-        while let Some(id) = next.pop() {
-            all.insert(id);
-            next.extend(dependents.remove(&id).unwrap_or_default());
-        }
-        all
+    /// Its owners that the history knows, among them the Service of Endpoints.
+    pub(super) fn owners(&self, id: Id) -> Vec<Relative<'_>> {
+        let Some(parts) = self.parts(id) else { return Vec::new() };
+        let references = self.value(id).object().into_iter().flat_map(|it| &it.owners);
+        let owners = references.filter_map(|owner| {
+            Some(Relative { key: self.owner_keys.get(&owner.uid)?.clone(), reference: Some(owner) })
+        });
+        let service = parts.service_key().map(Bytes::from).filter(|key| self.index.has_key(key));
+        owners.chain(service.map(|key| Relative { key, reference: None })).collect()
     }
 
-    /// A reference has the kind and the name of its owner, so that is found even if it cannot be read.
-    fn find_owners(&self) -> Vec<Vec<Id>> {
-        let mut by_uid = HashMap::new();
-        let mut opaque: HashMap<(Option<&str>, &str), Vec<Id>> = HashMap::new();
-        for id in self.ids() {
-            if let Some(object) = self.value(id).object() {
-                by_uid.insert(object.uid.as_str(), id);
-            } else if let Some(parts) = self.parts(id) {
-                opaque.entry((parts.namespace, parts.name)).or_default().push(id);
-            }
-        }
-        let find = |namespace: Option<&str>, owner: &Owner| {
-            by_uid.get(owner.uid.as_str()).copied().or_else(|| {
-                let named = [namespace, None].map(|it| opaque.get(&(it, owner.name.as_str())));
-                let mut named = named.into_iter().flatten().flatten().copied();
-                named.find(|id| self.resource(*id).is_of_kind(&owner.kind))
-            })
-        };
-        let of = |id| {
-            let parts = self.parts(id);
-            let named = self.value(id).object().into_iter().flat_map(|object| &object.owners);
-            let found = named.filter_map(|owner| find(parts.and_then(|it| it.namespace), owner));
-            found.chain(parts.and_then(|it| self.find(it.service_key()?.as_bytes()))).collect()
-        };
-        self.ids().map(of).collect()
+    /// Its other owners.
+    pub(super) fn unknown_owners(&self, id: Id) -> impl Iterator<Item = &Owner> {
+        let references = self.value(id).object().into_iter().flat_map(|it| &it.owners);
+        references.filter(|owner| !self.owner_keys.contains_key(&owner.uid))
+    }
+
+    /// The selected object that a relative is, if it is one.
+    pub(super) fn id_of(&self, relative: &Relative<'_>) -> Option<Id> {
+        self.find(&relative.key).filter(|id| relative.is(self.value(*id)))
+    }
+
+    /// The selected objects that Kubernetes deletes an object with.
+    pub(super) fn above(&self, id: Id) -> Vec<Id> {
+        let containers = self.containers(id).into_iter().filter_map(|key| self.find(&key?));
+        containers.chain(self.owners(id).iter().filter_map(|it| self.id_of(it))).collect()
     }
 }
 
-/// The values of some objects, in a file without a name: they are written in another order than they are read.
-pub(super) struct Values {
-    file: File,
-    /// Offset and length of each.
-    spans: HashMap<Id, (u64, usize)>,
-    length: u64,
-}
-
-impl Values {
-    pub(super) fn new(work_dir: &Path) -> Result<Self, String> {
-        let file = tempfile::tempfile_in(work_dir).map_err(lacks_room)?;
-        Ok(Self { file, spans: HashMap::new(), length: 0 })
+impl Relative<'_> {
+    /// Whether a value under its key may be this very object.
+    pub(super) fn is(&self, value: &Value) -> bool {
+        self.reference.zip(value.object()).is_none_or(|(owner, object)| owner.uid == object.uid)
     }
-
-    /// Reads those that it lacks. `after_row` is called all along.
-    pub(super) fn add(
-        &mut self,
-        history: &History,
-        snapshot: &Snapshot<'_>,
-        ids: impl Iterator<Item = Id>,
-        mut after_row: impl FnMut() -> Result<(), String>,
-    ) -> Result<(), Box<dyn Error>> {
-        let new = ids.filter(|id| !self.spans.contains_key(id));
-        let mut rows = BTreeMap::from_iter(new.map(|id| (snapshot.objects[id].row, id)));
-        if rows.is_empty() {
-            return Ok(());
-        }
-        history.for_each(|row, kv| {
-            if let Some(id) = rows.remove(&row) {
-                self.file.write_all(&kv.value).map_err(lacks_room)?;
-                self.spans.insert(id, (self.length, kv.value.len()));
-                self.length += kv.value.len() as u64;
-            }
-            Ok(after_row()?)
-        })?;
-        if rows.is_empty() {
-            Ok(())
-        } else {
-            Err("the snapshot has changed while it was read".into())
-        }
-    }
-
-    pub(super) fn get(&self, id: Id) -> Result<Bytes, String> {
-        let (offset, length) = self.spans[&id];
-        let mut value = vec![0; length];
-        let read = self.file.read_exact_at(&mut value, offset);
-        read.map(|()| value.into()).map_err(|error| format!("read a saved value: {error}"))
-    }
-}
-
-fn lacks_room(error: io::Error) -> String {
-    format!("{error}: choose another --work-dir")
 }

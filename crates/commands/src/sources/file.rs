@@ -2,13 +2,14 @@
 
 use std::error::Error;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;
 use kelson_etcd_files::{Database, DigestCheck, check_digest};
 
 use crate::interrupt::Scratch;
+use crate::room::Room;
 
 const GZIP: &[u8] = &[0x1f, 0x8b];
 const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
@@ -33,11 +34,21 @@ pub(crate) fn open(path: &Path, work_dir: &Path) -> Result<Database, Box<dyn Err
     let scratch =
         Scratch::within(work_dir).map_err(|error| format!("{}: {error}", work_dir.display()))?;
     let plain = scratch.path().join("snapshot.db");
-    let copied = File::create(&plain).and_then(|mut file| io::copy(&mut decoder, &mut file));
+    let copied = copy(&mut decoder, &plain, &mut Room::new(work_dir));
     copied.map_err(|error| {
         format!("cannot decompress {shown} into {}: {error}", work_dir.display())
     })?;
     checked(&plain, path)
+}
+
+fn copy(from: &mut dyn Read, to: &Path, room: &mut Room) -> io::Result<()> {
+    let mut file = File::create(to)?;
+    let mut buffer = vec![0; 1 << 16];
+    while let read @ 1.. = from.read(&mut buffer)? {
+        room.take(read as u64)?;
+        file.write_all(&buffer[..read])?;
+    }
+    Ok(())
 }
 
 fn checked(file: &Path, name: &Path) -> Result<Database, Box<dyn Error>> {

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kelson_etcd_files::Database;
-use kelson_report::text::human;
 
 use crate::interrupt::Scratch;
 use crate::live::Live;
 use crate::objects::{History, digest};
+use crate::room::Room;
 
 const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 
@@ -40,18 +40,14 @@ impl Kept {
         }
         let cluster = format!("{:x}", live.header()?.cluster_id);
         let mut unread = tidy(&dir, &cluster).map_err(failed)?;
-        // The store may be on the same disk.
-        let disk = rustix::fs::statvfs(&dir).map_err(|error| failed(error.into()))?;
-        let needed = 2 * live.size()?;
-        if disk.f_bavail * disk.f_frsize < needed {
-            return Err(
-                failed(io::Error::other(format!("less than {} are free", human(needed)))).into()
-            );
-        }
+        // Kelson's snapshot may be many times as large as its compressed database, so each write is checked too.
+        let mut room = Room::new(&dir);
+        room.check(live.size()?).map_err(failed)?;
         let scratch = Scratch::within(&dir).map_err(failed)?;
         let new = scratch.path().join("snapshot.db");
-        live.save_snapshot(&new)
-            .map_err(|error| format!("cannot read the store's history: {error}"))?;
+        live.save_snapshot(&new, &mut room).map_err(|error| {
+            format!("cannot save the store's history in the --work-dir: {error}")
+        })?;
         let first = History::of(Database::open(&new)?)?.first;
         let path = dir.join(format!("{cluster}-{first}.db"));
         fs::rename(&new, &path).map_err(failed)?;
@@ -73,7 +69,7 @@ impl Kept {
         self.dir.join(format!("{}-{:016x}.point", self.cluster, digest(key)))
     }
 
-    /// Whether an undo of this key to this revision was planned, and has not ended.
+    /// Whether an undo of the deletion of this key at this revision was planned, and has not ended.
     pub(crate) fn is_begun(&self, key: &[u8], revision: i64) -> bool {
         fs::read_to_string(self.note_of(key)).is_ok_and(|text| text == revision.to_string())
     }

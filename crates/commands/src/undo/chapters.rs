@@ -1,13 +1,15 @@
 //! Reads the snapshots of a source, the newest first, and checks that they are of the running cluster.
 
+use std::collections::HashSet;
 use std::error::Error;
+use std::ops::ControlFlow::Continue;
 use std::path::Path;
 
 use clap::ArgMatches;
 use kelson_kubernetes::Value;
 
 use crate::live::Live;
-use crate::objects::{History, Index, Layout};
+use crate::objects::{History, Index, Layout, digest};
 use crate::sources::Source;
 
 /// One snapshot, and what it has.
@@ -18,6 +20,8 @@ pub(super) struct Chapter {
     pub(super) is_newest: bool,
     /// Some changes between it and the newest one are not known.
     pub(super) is_before_gap: bool,
+    /// The changes right after it are not known.
+    pub(super) ends_in_gap: bool,
 }
 
 impl Chapter {
@@ -53,7 +57,7 @@ impl<'a> Chapters<'a> {
         key: Option<&[u8]>,
     ) -> Result<Option<Chapter>, Box<dyn Error>> {
         let Some(history) = self.source.next(self.work_dir)? else { return Ok(None) };
-        let index = Index::read(&history)?;
+        let mut index = Index::read(&history)?;
         let is_newest = self.reached.is_none();
         let prefixes = index.prefixes();
         self.has_namespaces |= !prefixes.is_empty();
@@ -72,10 +76,21 @@ impl<'a> Chapters<'a> {
             Err(_) if !is_newest => return Ok(None),
             layout => layout?,
         };
-        let is_before_gap =
-            self.reached.is_some_and(|(first, has_gap)| has_gap || index.last + 1 < first);
+        if matches!(self.source, Source::File(_)) {
+            let mut present = HashSet::new();
+            let prefix = format!("{}/", layout.prefix());
+            live.list(&prefix, true, |kv| {
+                present.insert(digest(&kv.key));
+                Ok(Continue(()))
+            })?;
+            index.note_missing(|key| {
+                key.starts_with(prefix.as_bytes()) && !present.contains(&digest(key))
+            });
+        }
+        let ends_in_gap = self.reached.is_some_and(|(first, _)| index.last + 1 < first);
+        let is_before_gap = ends_in_gap || self.reached.is_some_and(|(_, has_gap)| has_gap);
         self.reached = Some((index.first, is_before_gap));
-        Ok(Some(Chapter { history, index, layout, is_newest, is_before_gap }))
+        Ok(Some(Chapter { history, index, layout, is_newest, is_before_gap, ends_in_gap }))
     }
 
     /// For a search that has found nothing.

@@ -1,157 +1,155 @@
-//! Finds the object that the user has named, and the revision to which it goes back.
+//! Finds the snapshot that has the deletions of the named objects, or the recovery point that the user has chosen.
 
 use std::error::Error;
+use std::ops::RangeInclusive;
 
-use clap::ArgMatches;
+use bytes::Bytes;
 use kelson_backup::{Until, UtcTime};
 use kelson_kubernetes::DEFINITIONS;
 use kelson_report::text::shown;
 
 use super::chapters::{Chapter, Chapters};
+use super::names::Names;
 use crate::live::Live;
-use crate::objects::{Deletion, Deletions, SHORTLY, split_name};
+use crate::objects::{Deletion, Deletions, listing};
 use crate::sources::Source;
 
-/// What the user has named.
-pub(super) enum Name {
-    Key(Vec<u8>),
-    /// `TYPE/NAME`, and the value of `--namespace`.
-    Object(String, Option<String>),
-}
+/// Suggested intervals in an error.
+const INTERVALS_MAX: usize = 5;
 
-impl Name {
-    /// kubectl also takes the type and the name as two words.
-    pub(super) fn read(words: &[String], matches: &ArgMatches) -> Result<Self, String> {
-        let namespace = matches.get_one::<String>("namespace").cloned();
-        match words {
-            [key] if key.starts_with('/') && namespace.is_none() => {
-                Ok(Self::Key(key.clone().into()))
-            }
-            [first, _] if first.contains('/') => {
-                Err("name one object, or the namespace for all of them".to_owned())
-            }
-            _ => {
-                let name = words.join("/");
-                split_name(&name)?;
-                Ok(Self::Object(name, namespace))
-            }
-        }
-    }
-
-    fn key_in(&self, chapter: &Chapter) -> Result<Option<Vec<u8>>, String> {
-        let Chapter { index, layout, .. } = chapter;
-        match self {
-            Self::Key(key) => Ok(Some(key.clone())),
-            Self::Object(name, namespace) => Ok(layout
-                .key_of(&index.resources(layout), name, namespace.as_deref())?
-                .map(String::into_bytes)),
-        }
-    }
-}
-
+/// The named objects in a snapshot.
 pub(super) struct Found {
     pub(super) chapter: Chapter,
-    pub(super) key: Vec<u8>,
-    pub(super) revision: i64,
-    /// It is the revision before a deletion, and no point that the user has chosen.
-    pub(super) is_by_deletion: bool,
+    pub(super) keys: Vec<Bytes>,
+    /// The recovery point, if the user has chosen one.
+    pub(super) revision: Option<i64>,
 }
 
 /// `flags` are for the commands in an error.
 pub(super) fn find(
     live: &Live<'_>,
     chapters: &mut Chapters<'_>,
-    name: &Name,
+    names: &Names,
     until: &Until,
     flags: &str,
 ) -> Result<Found, Box<dyn Error>> {
-    let given = if let Name::Key(key) = name { Some(&key[..]) } else { None };
-    let mut found: Option<Found> = None;
     let mut failure = String::new();
-    let mut hint = None;
-    while let Some(chapter) = chapters.next(live, given)? {
-        if found.as_ref().is_some_and(|found| chapter.index.last <= found.revision) {
-            break;
-        }
+    let mut lacking = None;
+    while let Some(chapter) = chapters.next(live, names.first_key())? {
         let source = &chapters.source;
-        let Some(key) = name.key_in(&chapter)? else {
-            if let (Name::Object(name, _), true) = (name, chapter.is_newest) {
-                failure =
-                    format!("there is no resource {:?} in {}", split_name(name)?.0, source.name());
+        let keys = match names.keys_in(&chapter)? {
+            Ok(keys) => keys,
+            Err(word) => {
+                if chapter.is_newest {
+                    failure = format!("there is no resource {word:?} in {}", source.name());
+                }
+                continue;
             }
-            continue;
         };
-        let is_by_deletion = *until == Until::Latest
-            && !(matches!(source, Source::File(_)) && chapter.index.is_living(&key));
-        let revision = match until {
-            _ if is_by_deletion => before_deletion(&chapter, &key, flags)?,
-            // A repository has chosen the point, and the snapshot ends there.
-            _ if matches!(source, Source::Repository(_)) => Some(chapter.index.last),
-            Until::Position(at) => at_revision(&chapter, at.revision, source)?,
-            Until::Time(time) => at_time(&chapter, &key, *time, source)?,
-            _ => Some(chapter.index.last),
-        };
-        let Some(revision) = revision else {
-            let hint = hint.get_or_insert_with(|| hints(&chapter, &key, until, source, flags));
-            let what = match until {
-                Until::Latest => format!(
-                    "no deletion of {}",
-                    chapter.layout.title(&key, chapter.index.kind_of(&key))
-                ),
-                _ => "no such recovery point".to_owned(),
+        let (what, hint) = if *until == Until::Latest {
+            let Some(key) = without_deletion(live, &chapter, &keys, source, flags)? else {
+                return Ok(Found { chapter, keys, revision: None });
             };
-            failure = format!(
-                "{what} is known in {}, since {}{hint}",
-                source.name(),
-                chapter.beginning()
-            );
-            if found.is_some() {
-                break;
+            let title = chapter.layout.title(key, chapter.index.kind_of(key));
+            let is_open = chapter.index.deletions.iter().any(|it| it.is_open && *it.key == **key);
+            let what = if is_open { "no version before the deletion of" } else { "no deletion of" };
+            (format!("{what} {title}"), hints(&chapter, key, until, source, flags))
+        } else {
+            let revision = match until {
+                // A repository has chosen the point, and the snapshot ends there.
+                _ if matches!(source, Source::Repository(_)) => Some(chapter.index.last),
+                Until::Position(at) => at_revision(&chapter, at.revision, source)?,
+                Until::Time(time) => at_time(&chapter, &keys, *time, source)?,
+                _ => Some(chapter.index.last),
+            };
+            if revision.is_some() {
+                return Ok(Found { chapter, keys, revision });
             }
-            continue;
+            ("no such recovery point".to_owned(), hints(&chapter, &keys[0], until, source, flags))
         };
-        // An older snapshot may show what was deleted shortly before.
-        let looks_back = is_by_deletion
-            && !chapter.index.clock.are_apart(chapter.index.first, revision, SHORTLY);
-        let is_second = found.replace(Found { chapter, key, revision, is_by_deletion }).is_some();
-        if is_second || !looks_back {
-            break;
+        let (first_what, hint) = lacking.get_or_insert((what.clone(), hint));
+        if *first_what != what {
+            return Err(
+                "the deletions of these objects are far apart: undo them with separate commands"
+                    .into(),
+            );
         }
+        failure =
+            format!("{what} is known in {}, since {}{hint}", source.name(), chapter.beginning());
     }
-    if found.is_none() {
-        chapters.refuse_plain_keys()?;
-    }
-    Ok(found.ok_or(failure)?)
+    chapters.refuse_plain_keys()?;
+    Err(failure.into())
 }
 
-fn before_deletion(chapter: &Chapter, key: &[u8], flags: &str) -> Result<Option<i64>, String> {
-    let Chapter { index, layout, .. } = chapter;
-    let deletions = Deletions::of(index, layout);
-    let own = deletions.last_of(key);
-    let mut first = own.map(|[_, cause]| cause);
-    // A namespace that has stayed, or is back, may have lost its contents since.
-    let back_since = own.map_or(index.is_living(key).then_some(0), |[own, _]| own.undone);
-    if let Some((namespace, since)) =
-        layout.parse(key).filter(|it| it.is_namespace()).zip(back_since)
-    {
-        let mut later = deletions.ownerless_in(namespace.name);
-        later.retain(|it| it.began > since);
-        let series = later.chunk_by(|one, next| deletions.follows(one, next)).next_back();
-        first = series.map(|series| series[0]).or(first);
+/// Whether a named object is taken as it is at the end of a snapshot file.
+pub(super) fn is_taken_at_end(chapter: &Chapter, key: &[u8], source: &Source) -> bool {
+    matches!(source, Source::File(_)) && chapter.index.is_living(key)
+}
+
+/// The first of the keys whose deletion is not in this snapshot. Fails for a namespace that has only lost contents,
+/// because nothing in the data tells which of these deletions were an accident.
+fn without_deletion<'a>(
+    live: &Live<'_>,
+    chapter: &Chapter,
+    keys: &'a [Bytes],
+    source: &Source,
+    flags: &str,
+) -> Result<Option<&'a Bytes>, String> {
+    let deletions = Deletions::of(&chapter.index, &chapter.layout);
+    for key in keys.iter().filter(|key| !is_taken_at_end(chapter, key, source)) {
+        let last = deletions.of_key(key).pop();
+        let back_since = last.map_or(chapter.index.is_living(key).then_some(0), |it| it.undone);
+        let namespace = chapter.layout.parse(key).filter(|it| it.is_namespace()).map(|it| it.name);
+        if let Some((name, since)) = namespace.zip(back_since) {
+            let rows =
+                listing::rows(live, &deletions, &|it, _| it.began > since && !it.is_open, flags)?;
+            let mut rows = listing::suggest(rows, None, flags);
+            rows.retain(|row| {
+                row.parts.iter().chain([row]).any(|it| it.namespace.as_deref() == namespace)
+            });
+            rows.truncate(INTERVALS_MAX);
+            if !rows.is_empty() {
+                return Err(format!(
+                    "the namespace {0} is not deleted, but objects in it are. Choose which deletions to undo; an \
+                     interval covers the whole cluster unless you add -n {0}:\n{1}",
+                    shown(name.as_bytes()),
+                    listing::table(&rows).trim_end()
+                ));
+            }
+        }
+        if last.is_none_or(|it| it.is_open) {
+            return Ok(Some(key));
+        }
     }
-    match first {
-        Some(Deletion { is_open: true, .. }) | None => Ok(None),
-        Some(Deletion { is_hidden: false, began, .. }) => Ok(Some(began - 1)),
-        Some(hidden) => Err(format!(
-            "{} was changed right before it was deleted, and encryption at rest hides whether that began its \
-             deletion. For the state before those changes: kelson undo {}{flags} --to-revision {}\nIts last version is \
-             that of --to-revision {}",
-            layout.title(&hidden.key, ""),
-            layout.words(key, index.kind_of(key)),
-            (hidden.began - 1).max(index.first),
-            hidden.ended.unwrap_or(hidden.began) - 1
-        )),
+    Ok(None)
+}
+
+/// The one deletion of a named object within some revisions. Fails if different objects with its name were deleted.
+pub(super) fn deletion_of<'a>(
+    deletions: &Deletions<'a>,
+    key: &[u8],
+    revisions: &RangeInclusive<i64>,
+    flags: &str,
+) -> Result<&'a Deletion, String> {
+    let title = deletions.layout.title(key, deletions.index.kind_of(key));
+    let mut candidates = deletions.of_key(key);
+    candidates.retain(|it| revisions.contains(&it.began) && !it.is_open);
+    let last =
+        candidates.pop().ok_or_else(|| format!("no deletion of {title} began in this interval"))?;
+    candidates.retain(|it| it.undone.is_none());
+    if candidates.is_empty() {
+        return Ok(last);
     }
+    let line = |it: &Deletion| {
+        let time = deletions
+            .index
+            .clock
+            .time_of(it.began)
+            .map_or("unknown".to_owned(), |it| it.to_string());
+        format!("\n  {time}  {}", deletions.command(it, flags))
+    };
+    let lines: String = candidates.into_iter().chain([last]).map(line).collect();
+    Err(format!("{title} was deleted, recreated and deleted again. Choose a deletion:{lines}"))
 }
 
 fn at_revision(chapter: &Chapter, revision: i64, source: &Source) -> Result<Option<i64>, String> {
@@ -170,7 +168,7 @@ fn at_revision(chapter: &Chapter, revision: i64, source: &Source) -> Result<Opti
 /// Deletions have no times of their own. One that may have come after the time counts as after it.
 fn at_time(
     chapter: &Chapter,
-    key: &[u8],
+    keys: &[Bytes],
     time: UtcTime,
     source: &Source,
 ) -> Result<Option<i64>, String> {
@@ -182,6 +180,9 @@ fn at_time(
             source.name()
         ));
     };
+    if time > UtcTime::now() {
+        return Err(format!("{time} is in the future"));
+    }
     let ends_now = chapter.is_newest && matches!(source, Source::Store(_));
     if time > end && !ends_now {
         return match source {
@@ -197,10 +198,11 @@ fn at_time(
     let deletions = index.deletions.iter().map(|it| it.began).filter(|began| *began > before);
     let revision = deletions.chain(after).min().map_or(index.last, |next| next - 1);
     // The version that a compaction has left of one object may be old enough.
-    let is_container =
-        layout.parse(key).is_some_and(|it| matches!(it.resource.0, "namespaces" | DEFINITIONS));
-    let has_stayed = !is_container && index.compacted_version(key).is_some_and(|it| it <= before);
-    Ok((revision >= index.first || has_stayed).then_some(revision.max(index.first)))
+    let has_stayed = keys.iter().all(|key| {
+        layout.parse(key).is_some_and(|it| !matches!(it.resource.0, "namespaces" | DEFINITIONS))
+            && index.compacted_version(key).is_some_and(|it| it <= before)
+    });
+    Ok((revision >= index.first || has_stayed).then_some(revision.clamp(index.first, index.last)))
 }
 
 /// What else the user may try.

@@ -102,6 +102,8 @@ pub(super) async fn deleted_namespace(stage: &mut Stage) -> Result<(), String> {
         let value = object.to_string();
         !found.kvs.iter().any(|kv| kv.key == key && kv.value == value)
     };
+    // The controller of the ReplicaSet would create new pods.
+    objects.retain(|(_, object)| object["kind"] != "Pod");
     objects
         .iter()
         .find(is_missing)

@@ -400,10 +400,10 @@ async fn keys_come_back_into_a_running_cluster() {
     );
     let said = restore(&["a/", "--prefix", "--history"]);
     assert!(
-        said.out.contains("1 of 3 keys\n1 exist") && said.out.contains("1 stay deleted"),
+        said.out == "restored 1 of 3 keys\n" && said.err.contains("a/2: it has another value"),
         "{said:?}"
     );
-    assert!(said.failure(1).contains("1 of 3 keys cannot be brought back"));
+    assert!(said.failure(1).contains("a/lock: its lease has ended"));
     assert_eq!(ctl("get a c"), "a/1\ntwo\na/2\nnew\n");
     assert_eq!(ctl(&format!("get a/1 --rev={}", deleted + 2)), "a/1\none\n");
     restore(&["a/2", "--overwrite"]).ok();

@@ -1,7 +1,7 @@
 //! What `kelson undo` and `restore-keys` do with objects of Kubernetes. The tests write them as kube-apiserver and its
 //! controllers do; `TestUndelete` in tests/kube has the real ones.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -153,10 +153,24 @@ impl Store {
     }
 
     fn deploy(&self) {
-        // The pod is adopted, so it is older than its owner.
+        // The ReplicaSet is adopted, so it is older than its owner.
+        self.put(WEB[1], object("ReplicaSet", "web-1", Some(("Deployment", "web"))));
         self.put(WEB[2], object("Pod", "web-1-a", Some(("ReplicaSet", "web-1"))));
         self.put(WEB[0], object("Deployment", "web", None));
-        self.put(WEB[1], object("ReplicaSet", "web-1", Some(("Deployment", "web"))));
+    }
+
+    /// Writes an object that tells the time, as the control plane does with its Leases.
+    fn tick(&self, seconds_ago: u64) -> i64 {
+        self.put("leases/kube-system/tick", by(object("Lease", "tick", None), "kube", seconds_ago))
+    }
+
+    /// Shows that kube-apiserver uses the key of [`SEALED`].
+    fn seal(&self) {
+        self.put("secrets/kube-system/sealed", SEALED);
+    }
+
+    fn exist<const N: usize>(&self, keys: [&str; N]) -> [bool; N] {
+        keys.map(|key| !self.get(key).is_empty())
     }
 
     fn lead(&self, holder: &str, age: u64) {
@@ -169,8 +183,12 @@ impl Store {
     fn begin_undo(&self, name: &str) -> Child {
         let mut command = Command::new(kelson_binary());
         command.args(["undo", name, &self.work_flag(), "--endpoints", &self.member.endpoint()]);
-        let mut child =
-            command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("starts");
+        let mut child = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("starts");
         let mut lines = BufReader::new(child.stderr.as_mut().expect("a pipe")).lines();
         assert!(lines.any(|line| line.expect("text").starts_with("pausing")));
         child
@@ -187,10 +205,11 @@ fn a_namespace_comes_back_as_it_was_before_it_was_marked() {
     store.put(others[1], object("ClusterRole", "of-shop", Some(("Namespace", "shop"))));
     store.put(others[2], object("Job", "old", Some(("CronJob", "nightly"))));
     store.put(others[3], SEALED);
+    store.seal();
     store.mark(others[2]);
     let unrelated = ["configmaps/shop2/c", "example.com/shop/x", "namespaces/shop2"];
     unrelated.iter().for_each(|key| _ = store.put(key, object("Other", key, None)));
-    let pod = store.get(WEB[2]);
+    let set = store.get(WEB[1]);
     let marked = store.mark("namespaces/shop");
     store.mark(WEB[2]);
     store.mark("namespaces/shop");
@@ -199,7 +218,7 @@ fn a_namespace_comes_back_as_it_was_before_it_was_marked() {
     let point = format!(", revision {}. Leaves out 14 later saved revisions.\n", marked - 1);
     let dry = store.restore(&[SHOP, "--dry-run"]);
     assert!(dry.err.starts_with("Recovery point: ") && dry.err.contains(&point), "{dry:?}");
-    has_all(&dry.ok(), &["\nPod              1\n", "would restore 7 of 8 keys"]);
+    has_all(&dry.ok(), &["\nReplicaSet       1\n", "would restore 6 of 6 keys"]);
     assert_eq!(store.get(WEB[0]), "");
     for words in [
         &[SHOP][..],
@@ -212,18 +231,18 @@ fn a_namespace_comes_back_as_it_was_before_it_was_marked() {
         assert!(whole.code == Some(0) && whole.err.contains(&point), "{whole:?}");
     }
     let orphan = store.undo(&["-n", "shop", "deploy/web"]).failure(1);
-    has_all(&orphan, &[&format!("revision {} of", marked - 1), "its namespace shop is deleted"]);
+    has_all(&orphan, &["its namespace shop is deleted"]);
     let late = store.undo(&["ns/shop", &format!("--to-revision={marked}")]).failure(1);
     assert!(late.contains("is terminating at this recovery point"), "{late}");
 
-    assert!(store.restore(&[SHOP]).ok().contains("restored 7 of 8 keys"));
-    assert_eq!(store.get(WEB[2]), pod);
-    let order = [others[3], WEB[2], WEB[1], WEB[0], others[0], "namespaces/shop"];
+    assert!(store.restore(&[SHOP]).ok().contains("restored 6 of 6 keys"));
+    assert_eq!(store.get(WEB[1]), set);
+    let order = [others[3], WEB[1], WEB[0], others[0], "namespaces/shop"];
     assert!(order.map(|key| store.modified(key)).is_sorted_by(|one, next| one < next));
     let namespace = store.modified("namespaces/shop");
     assert!(store.modified(others[1]) < namespace);
-    assert!(unrelated.iter().chain([&others[2]]).all(|key| store.get(key).is_empty()));
-    assert!(store.undo(&["namespace", "shop"]).ok().contains("restored 0 of 8 objects"));
+    assert!(unrelated.iter().chain([&others[2], &WEB[2]]).all(|key| store.get(key).is_empty()));
+    assert!(store.undo(&["namespace", "shop"]).ok().contains("restored 0 of 6 objects"));
     assert_eq!(store.modified("namespaces/shop"), namespace);
 }
 
@@ -238,7 +257,14 @@ fn each_source_gives_the_same_plan_and_lists_the_deletion() {
     let compressed = format!("{snapshot}.gz");
     let repository = store.repository_flag();
     let plan = store.undo(&["ns/shop", "--dry-run"]).ok();
-    has_all(&plan, &["restore  pod shop/web-1-a\n", "would restore 4 of 4 objects"]);
+    has_all(
+        &plan,
+        &[
+            "restore  replicaset shop/web-1\n",
+            "recreate them:\n  pod shop/web-1-a\n",
+            "would restore 3 of 3 objects",
+        ],
+    );
     for source in [&snapshot, &compressed, &repository, "--from="] {
         assert_eq!(store.undo(&["ns/shop", "--dry-run", source]).ok(), plan);
         let list: Value =
@@ -253,7 +279,7 @@ fn each_source_gives_the_same_plan_and_lists_the_deletion() {
     }
     assert_eq!(store.undo(&["ns/shop", "--dry-run", &repository]).ok(), plan);
     store.follow(&store.list(&[&repository]).ok()).ok();
-    assert!(!store.get(WEB[2]).is_empty());
+    assert_eq!(store.exist(WEB), [true, true, false]);
     assert!(store.list(&[&repository]).ok().starts_with("No deletion"));
 
     let mut bytes = std::fs::read(file).expect("reads");
@@ -268,16 +294,19 @@ fn the_history_is_kept_over_a_compaction_but_not_taken_on_a_guess() {
     store.deploy();
     store.delete(&WEB);
     let list = store.list(&[]).ok();
-    has_all(&list, &["deployment shop/web", "kelson undo -n shop deployment/web --to-revision 5"]);
+    has_all(
+        &list,
+        &["deployment shop/web", "kelson undo -n shop deployment/web --since 6 --until 6"],
+    );
     store.put("other", "");
     store.compact();
     let doubt = store.undo(&["-n", "shop", "deploy/web"]).failure(1);
     assert!(
-        doubt.contains("a later one may have been compacted") && store.get(WEB[2]).is_empty(),
+        doubt.contains("a later one may have been compacted") && store.get(WEB[1]).is_empty(),
         "{doubt}"
     );
     store.follow(&doubt).ok();
-    assert!(WEB.iter().all(|key| !store.get(key).is_empty()));
+    assert_eq!(store.exist(WEB), [true, true, false]);
 
     // A command that was killed knows its point.
     store.delete_shop(&WEB);
@@ -286,7 +315,7 @@ fn the_history_is_kept_over_a_compaction_but_not_taken_on_a_guess() {
     killed.kill().and_then(|()| killed.wait()).expect("ends");
     store.compact();
     store.lead("", 0);
-    assert!(store.list(&["ns/shop"]).ok().contains("restored 4 of 4 objects"));
+    assert!(store.list(&["ns/shop"]).ok().contains("restored 3 of 3 objects"));
 }
 
 #[test]
@@ -309,7 +338,7 @@ fn nothing_is_written_unless_the_controllers_are_paused() {
     let robbed = store.begin_undo("ns/shop");
     store.lead("thief", 0);
     let said = robbed.wait_with_output().expect("ends");
-    assert!(!said.status.success() && store.get(WEB[2]).is_empty(), "{said:?}");
+    assert!(!said.status.success() && store.get(WEB[1]).is_empty(), "{said:?}");
 
     let began = Instant::now();
     let mut undo = store.begin_undo("ns/shop");
@@ -336,28 +365,203 @@ fn a_second_undo_waits_for_the_first() {
 }
 
 #[test]
-fn what_was_deleted_shortly_before_the_namespace_is_named_with_its_point() {
+fn what_was_deleted_shortly_before_the_namespace_is_named_and_an_interval_has_it() {
     let store = Store::start(&[]);
-    store.put("secrets/shop/revoked", by(object("Secret", "revoked", None), "kubectl", 4000));
-    store.delete(&["secrets/shop/revoked"]);
-    store.put("configmaps/other/tick", by(object("ConfigMap", "tick", None), "kubectl", 3000));
-    store.put("configmaps/shop/c", by(object("ConfigMap", "c", None), "kubectl", 0));
+    let keys = ["secrets/shop/revoked", "clusterroles/reader", "configmaps/shop/c"];
+    store.put(keys[0], object("Secret", "revoked", None));
+    store.put(keys[1], object("ClusterRole", "reader", None));
+    store.put(keys[2], object("ConfigMap", "c", None));
     store.deploy();
-    store.delete(&[&["configmaps/shop/c"][..], &WEB].concat());
+    store.delete(&keys[..1]);
+    store.tick(3000);
+    store.tick(0);
+    store.delete(&[&keys[1..], &WEB[..]].concat());
     store.delete_shop(&[]);
+    let list = store.list(&[]).ok();
+    has_all(&list, &["4 deletions", "kelson undo --since 12 --until 17"]);
     has_all(
-        &store.list(&[]).ok(),
-        &["3 deletions in shop", "kelson undo namespace/shop --to-revision 9"],
+        &store.restore(&[SHOP, "--dry-run"]).ok(),
+        &["are not selected:", "\n  clusterrole reader: "],
     );
+    let said = store.undo(&["ns/shop"]);
+    has_all(&said.err, &["\n  clusterrole reader: kelson undo ", "\n  deployment shop/web: "]);
+    assert!(!said.err.contains("revoked") && said.ok().contains("restored 1 of 1"));
+    assert!(
+        store.undo(&["--since=1m", "-n=shop", "--dry-run"]).ok().contains("would restore 3 of 4")
+    );
+    let clock = |seconds| ago(seconds).split_off("2027-01-01T".len());
+    if ago(60)[..10] == ago(0)[..10] {
+        store.undo(&["--since", &clock(60), "--until", &clock(0), "--dry-run"]).ok();
+    }
+    assert!(store.follow(&list).ok().contains("restored 4 of 5 objects"));
+    assert_eq!(store.exist(keys), [false, true, true]);
+}
+
+#[test]
+fn each_object_of_an_interval_has_its_last_content_and_a_release_is_not_uninstalling() {
+    let store = Store::start(&[]);
+    let keys =
+        ["secrets/shop/sh.helm.release.v1.shop.v1", "secrets/shop/password", "pods/shop/build"];
+    let release = |status| {
+        with(
+            object("Secret", "release", None),
+            "metadata.labels",
+            json!({"owner": "helm", "status": status}),
+        )
+    };
+    let password = |value| with(object("Secret", "password", None), "data.value", value);
+    for keeps_history in [false, true] {
+        store.put(keys[0], release("deployed"));
+        store.put(keys[1], password("old"));
+        let since = format!("--since={}", store.put(keys[2], object("Pod", "build", None)));
+        store.delete(&keys[2..]);
+        store.put(keys[1], password("new"));
+        store.put(keys[0], release("uninstalling"));
+        store.delete(&keys[1..2]);
+        match keeps_history {
+            true => drop(store.put(keys[0], release("uninstalled"))),
+            false => store.delete(&keys[..1]),
+        }
+        has_all(&store.undo(&["ns/shop"]).failure(1), &["is not deleted", "kelson undo --since"]);
+        store.undo(&[&since, "-n=shop", "secrets", "password", "sh.helm.release.v1.shop.v1"]).ok();
+        assert_eq!(
+            (store.read(keys[0]), store.read(keys[1])),
+            (release("deployed"), password("new"))
+        );
+        assert_eq!(store.get(keys[2]), "");
+    }
+}
+
+#[test]
+fn an_interval_that_a_compaction_has_cut_is_refused_unless_an_earlier_snapshot_completes_it() {
+    let store = Store::start(&[]);
+    let keys = ["configmaps/shop/a", "configmaps/shop/b", "configmaps/shop/c"];
+    keys.iter().for_each(|key| _ = store.put(key, object("ConfigMap", key, None)));
+    let since = format!("--since={}", store.tick(0));
+    store.delete(&keys[..1]);
+    store.ctl(&["backup", "now"]);
+    store.compact();
+    store.ctl(&["backup", "now"]);
+    store.delete(&keys[1..]);
+    let list = store.list(&[]).ok();
+    has_all(&list, &["2 deletions *", "compacted"]);
+    for refusal in [store.follow(&list), store.undo(&[&since])] {
+        has_all(&refusal.failure(1), &["is compacted up to", "--from"]);
+    }
+    assert_eq!(store.exist(keys), [false; 3]);
+    let list = store.list(&[&store.repository_flag()]).ok();
+    assert!(store.follow(&list).ok().contains("restored 3 of 3"), "{list}");
+
+    store.mark("namespaces/shop");
+    store.compact();
+    let fresh = temp_dir();
+    let work = format!("--work-dir={}", fresh.path().display());
+    has_all(&store.ask(&["undo", &work]).ok(), &["namespace shop (terminating)"]);
     has_all(
-        &store.restore(&[SHOP, "--dry-run"]).failure(1),
-        &["/registry/configmaps/shop/c", "--to-revision"],
+        &store.ask(&["undo", &work, "ns/shop"]).failure(1),
+        &["no version before the deletion"],
     );
-    let said = store.undo(&["ns/shop"]).failure(1);
-    has_all(&said, &["\n  configmap shop/c\n  deployment shop/web\nTo bring them back too"]);
-    assert!(!said.contains("revoked") && !store.get("namespaces/shop").is_empty(), "{said}");
-    assert!(store.follow(&said).ok().contains("restored 4 of 5 objects"));
-    assert_eq!(store.get("secrets/shop/revoked"), "");
+}
+
+#[test]
+fn different_objects_with_one_name_are_offered_and_none_is_guessed() {
+    let store = Store::start(&[]);
+    let key = "secrets/shop/password";
+    for name in ["tuned", "default"] {
+        store.put(key, object("Secret", name, None));
+        store.delete(&[key]);
+    }
+    has_all(&store.undo(&["--since=1"]).failure(1), &["different objects with this name"]);
+    let choice = store.undo(&["-n=shop", "secret/password"]).failure(1);
+    assert_eq!(store.get(key), "");
+    store.follow(&choice).ok();
+    assert_eq!(store.read(key), object("Secret", "tuned", None));
+}
+
+#[test]
+fn a_pod_is_written_when_the_old_one_is_gone_and_a_job_goes_on() {
+    let store = Store::start(&[]);
+    let keys = ["pods/shop/bare", "pods/shop/report-a", "jobs/shop/report"];
+    let job = with(object("Job", "report", None), "apiVersion", "batch/v1");
+    store.put(keys[0], with(object("Pod", "bare", None), "status.phase", "Running"));
+    store.put(keys[1], object("Pod", "report-a", Some(("Job", "report"))));
+    store.put(keys[2], &job);
+    store.mark("namespaces/shop");
+    for pod in &keys[..2] {
+        store.put(pod, with(store.read(pod), "metadata.deletionTimestamp", ago(0)));
+    }
+    store.put(
+        keys[2],
+        with(job.clone(), "status.conditions", json!([{"type": "Failed", "status": "True"}])),
+    );
+    std::thread::scope(|scope| {
+        let undo = scope.spawn(|| store.undo(&["ns/shop"]));
+        while store.get("namespaces/shop").contains("deletionTimestamp") && !undo.is_finished() {}
+        assert!(store.get(keys[0]).contains("deletionTimestamp") && !undo.is_finished());
+        store.delete(&keys[..2]);
+        assert!(undo.join().expect("ends").ok().contains("restored 3 of 3"));
+    });
+    assert_eq!(store.read(keys[0])["status"], json!({"phase": "Pending"}));
+    assert_eq!((store.get(keys[1]), store.read(keys[2])), (String::new(), job));
+
+    store.mark(keys[0]);
+    has_all(
+        &store.undo(&["-n=shop", "pod/bare"]).failure(1),
+        &["pod shop/bare: the old pod is still"],
+    );
+}
+
+#[test]
+fn a_terminal_gets_the_plan_and_a_question_before_anything_is_written() {
+    let store = Store::start(&[]);
+    store.deploy();
+    store.delete(&WEB);
+    let on_terminal = |flag: &str, answer: &str| {
+        let (binary, endpoint) = (kelson_binary(), store.member.endpoint());
+        let line = format!(
+            "{} undo -n shop deploy/web {STOPPED} {} --endpoints {endpoint} {flag}",
+            binary.display(),
+            store.work_flag()
+        );
+        let mut script = Command::new("script");
+        script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
+        let mut child =
+            script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("starts");
+        let mut keyboard = child.stdin.take().expect("a pipe");
+        keyboard.write_all(answer.as_bytes()).expect("types");
+        String::from_utf8(child.wait_with_output().expect("ends").stdout).expect("text")
+    };
+    has_all(
+        &on_terminal("", "no\n"),
+        &["restore  deployment shop/web", "Type yes", "nothing was changed"],
+    );
+    assert_eq!(store.get(WEB[0]), "");
+    for (flag, answer) in [("", "yes\n"), ("--yes", "")] {
+        has_all(&on_terminal(flag, answer), &["restored 2 of 2"]);
+        store.delete(&WEB);
+    }
+}
+
+#[test]
+fn plain_keys_that_have_another_value_are_named_with_a_diff_and_a_command() {
+    let store = Store::start(&[]);
+    for key in ["config/a", "config/b", "config/c"] {
+        store.ctl(&["put", key, "tuned"]);
+    }
+    store.ctl(&["del", "config/", "--prefix"]);
+    store.ctl(&["put", "config/b", "default"]);
+    store.ctl(&["put", "config/c", "tuned"]);
+    let words = ["--before-delete=config/", "--prefix"];
+    let said = store.restore(&words).failure(1);
+    has_all(&said, &["they are:\n  config/b: it has another value\nTo see"]);
+    let plan = store.restore(&[&words[..], &["--overwrite", "--dry-run"]].concat()).ok();
+    has_all(&plan, &["config/b\n  - default\n  + tuned\n"]);
+    let advice = said.rsplit_once("run: kelson ").expect("a command").1.replace('\'', "");
+    assert!(kelson(advice.split_whitespace()).ok().contains("restored 1 of 3 keys"));
+    assert_eq!(
+        store.ctl(&["get", "config/", "--prefix", "--print-value-only"]),
+        "tuned\n".repeat(3)
+    );
 }
 
 #[test]
@@ -370,15 +574,33 @@ fn a_namespace_that_exists_gets_its_missing_contents_but_no_pods_that_were_repla
     let snapshot = store.snapshot();
     store.delete(&[WEB[2]]);
     let before = format!("--to-revision={before}");
-    let ways: [&dyn Fn() -> Said; 3] =
-        [&|| store.undo(&["ns/shop"]), &|| store.undo(&["ns/shop", &snapshot]), &|| {
-            store.restore(&["/registry/namespaces/shop", &before])
-        }];
+    let ways: [&dyn Fn() -> Said; 3] = [
+        &|| store.follow(&store.undo(&["ns/shop"]).failure(1)),
+        &|| store.undo(&["ns/shop", &snapshot]),
+        &|| store.restore(&["/registry/namespaces/shop", &before]),
+    ];
     for undo in ways {
         store.delete(&keys);
         assert!(undo().ok().contains("restored 2 of"));
         assert!(keys.iter().all(|key| !store.get(key).is_empty()) && store.get(WEB[2]).is_empty());
     }
+
+    // What has changed is reverted only on request, and the plan shows no data of a Secret.
+    let changed = ["namespaces/shop", keys[1]];
+    changed.iter().for_each(|key| {
+        _ = store.put(key, with(store.read(key), "metadata.labels.new", "confidential"))
+    });
+    store.undo(&["ns/shop", &snapshot, "--overwrite"]).ok();
+    let said = store.undo(&["ns/shop", &before]).failure(1);
+    has_all(&said, &["namespace shop: it has changed", "secret shop/of-web: it has changed"]);
+    assert!(changed.iter().all(|key| store.get(key).contains("confidential")));
+    let plan = store.undo(&["-n=shop", "secret/of-web", &before, "--dry-run"]).ok();
+    assert!(
+        plan.contains("  - metadata.labels.new: (hidden)") && !plan.contains("confidential"),
+        "{plan}"
+    );
+    store.follow(&said).ok();
+    assert!(changed.iter().all(|key| !store.get(key).contains("confidential")));
 }
 
 #[test]
@@ -391,9 +613,11 @@ fn an_object_comes_back_with_its_dependents_also_while_it_is_terminating() {
     let deployment = store.get(WEB[0]);
     store.mark(WEB[0]);
     store.delete(&[WEB[2], WEB[1], service[0], service[1]]);
-    let pod = store.restore(&["--before-delete=/registry/pods/shop/web-1-a"]).failure(1);
-    assert!(pod.contains("its owner /registry/replicasets/shop/web-1 is deleted"), "{pod}");
-    assert!(store.undo(&["-n=shop", "Deployments.apps/web"]).ok().contains("restored 3 of 3"));
+    has_all(
+        &store.undo(&["-n=shop", "rs/web-1"]).failure(1),
+        &["its owner deployment shop/web is deleted"],
+    );
+    assert!(store.undo(&["-n=shop", "Deployments.apps/web"]).ok().contains("restored 2 of 2"));
     assert_eq!((store.get(WEB[0]), store.get(service[0])), (deployment, String::new()));
     assert!(store.undo(&["svc/db"]).failure(1).contains("add -n shop"));
     assert!(store.undo(&["-n=shop", "svc/db"]).ok().contains("restored 2 of 2"));
@@ -408,17 +632,36 @@ fn recreated_objects_are_named_and_one_flag_replaces_them() {
     store.put(secret, format!("{SEALED}old"));
     let old = ["namespaces/shop", WEB[0], secret].map(|key| (key, store.get(key)));
     store.delete_shop(&[&WEB[..], &[secret]].concat());
-    store.put(old[0].0, with(object("Namespace", "shop", None), "metadata.uid", "new-1"));
-    store.put(old[1].0, with(object("Deployment", "web", None), "metadata.uid", "new-2"));
+    store.put(old[0].0, with(object("Namespace", "new", None), "metadata.labels.by", "argo"));
+    store.put(old[1].0, with(object("Deployment", "new", None), "spec.replicas", 1));
     store.put(secret, format!("{SEALED}new"));
     assert!(store.list(&[]).ok().contains("namespace shop (recreated)"));
     let said = store.undo(&["ns/shop"]).failure(1);
     has_all(
         &said,
-        &["\n  namespace shop\n", "\n  deployment shop/web\n", "\n  secret shop/password "],
+        &[
+            "\n  namespace shop: it was recreated",
+            "\n  deployment shop/web: ",
+            "\n  secret shop/password: ",
+        ],
     );
     assert!(store.get(WEB[1]).is_empty() && store.get(secret).ends_with("new"));
-    assert!(store.follow(&said).ok().contains("restored 5 of 5 objects"));
+    let adopted = "configmaps/shop/adopted";
+    let owner = json!([{"kind": "Deployment", "name": "web", "uid": "Deployment-new"}]);
+    store.put(
+        adopted,
+        with(object("ConfigMap", "adopted", None), "metadata.ownerReferences", owner),
+    );
+    let refusal = store.undo(&["ns/shop", "--overwrite", "--dry-run"]).failure(1);
+    has_all(&refusal, &["the garbage collector would delete configmap shop/adopted"]);
+    store.delete(&[adopted]);
+    // The owners of the encrypted Secret are not known, so the Deployment is replaced only without it.
+    has_all(
+        &store.undo(&["ns/shop", "--overwrite", "--dry-run"]).failure(1),
+        &["secret shop/password, if that encrypted"],
+    );
+    store.delete(&[WEB[0]]);
+    assert!(store.follow(&said).ok().contains("restored 4 of 4 objects"));
     old.iter().for_each(|(key, value)| assert_eq!(store.get(key), *value));
 
     // An encrypted object that was restored and then changed is not taken for a new one.
@@ -444,8 +687,11 @@ fn what_cannot_come_back_is_named() {
         ("persistentvolumes/logs", object("PersistentVolume", "logs", None)),
         (DEFINITION, object("CustomResourceDefinition", "widgets", None)),
         ("example.com/widgets/shop/w", object("Widget", "w", None)),
+        ("secrets/shop/retired", json!(null)),
     ];
     objects.iter().for_each(|(key, object)| _ = store.put(key, object));
+    store.put("secrets/shop/retired", "k8s:enc:aescbc:v1:retired:");
+    store.seal();
     store.delete_shop(&objects.map(|(key, _)| key));
     let taken = json!({"clusterIPs": ["10.96.0.7"], "ports": [{"nodePort": 31_111}]});
     store.put("services/specs/other/new", service("new", taken));
@@ -454,12 +700,12 @@ fn what_cannot_come_back_is_named() {
         has_all(
             &store.undo(words).failure(1),
             &[
-                "persistentvolumeclaim shop/data: its volume data was deleted\n",
-                "shop/logs: its volume logs was deleted, so the new claim stays",
+                "persistentvolumeclaim shop/data: its volume data was deleted.",
+                "persistentvolume/logs too. The new claim stays",
                 "service other/new has its cluster IP 10.96.0.7 now",
                 "service other/new has its node port 31111 now",
                 "widgets.example.com is deleted: restore that first",
-                "4 of 6 objects cannot be brought back",
+                "secret shop/retired: it is stored encrypted with the key aescbc:v1:retired",
             ],
         );
     }
@@ -479,17 +725,19 @@ fn encrypted_objects_that_may_be_dependents_are_listed_and_stay_deleted() {
     store.put(keys[1], object("Widget", "main", None));
     store.put(keys[2], object("ConfigMap", "c", Some(("Widget", "main"))));
     [keys[0], keys[3]].iter().for_each(|key| _ = store.put(key, format!("{SEALED}{key}")));
+    store.seal();
     store.delete(&keys);
     let said = store.undo(&["wg/main"]).failure(1);
-    has_all(&said, &["so they stay deleted:\n  secret ci/token\nTo bring one back"]);
+    let said = said.split_once("so they stay deleted:\n  secret ci/token: ").expect("is named").1;
     assert_eq!(keys.map(|key| store.get(key).is_empty()), [true, false, false, true]);
-    store.follow(&said).ok();
+    store.follow(said).ok();
     assert_eq!(keys.map(|key| store.get(key).is_empty()), [true, false, false, false]);
 }
 
 #[test]
 fn an_encrypted_namespace_needs_a_recovery_point() {
     let store = Store::start(&[]);
+    store.put("namespaces/other", SEALED);
     let keys = ["namespaces/sealed", "deployments/sealed/web", "pods/sealed/web-1-a"];
     let before = keys.map(|key| store.put(key, format!("{SEALED}{key}")))[2];
     let before = format!("--to-revision={before}");
@@ -580,7 +828,7 @@ fn the_prefix_is_found_in_the_data_and_each_value_must_fit_its_key() {
         store
             .restore(&["--before-delete=/registry/blue/namespaces/shop"])
             .ok()
-            .contains("restored 4 of 4")
+            .contains("restored 3 of 3")
     );
 
     let blue = ["ns/shop", "--etcd-prefix=/registry/blue"];
@@ -597,32 +845,31 @@ fn the_prefix_is_found_in_the_data_and_each_value_must_fit_its_key() {
 }
 
 #[test]
-fn a_workload_comes_back_with_the_claims_that_its_pods_have_mounted() {
+fn a_stateful_set_does_not_come_back_without_the_claims_of_its_pods() {
     let store = Store::start(&[]);
     let keys = ["statefulsets/shop/db", "pods/shop/db-0", "persistentvolumeclaims/shop/data-db-0"];
     let set = |replicas: i64| with(object("StatefulSet", "db", None), "spec.replicas", replicas);
     let volumes = json!([{"name": "none"}, {"persistentVolumeClaim": {"claimName": "data-db-0"}}]);
     let claim = object("PersistentVolumeClaim", "data-db-0", None);
     store.put(keys[0], set(1));
-    store.put(
-        keys[1],
-        with(object("Pod", "db-0", Some(("StatefulSet", "db"))), "spec.volumes", volumes),
-    );
+    let pod = with(object("Pod", "db-0", Some(("StatefulSet", "db"))), "spec.volumes", volumes);
+    store.put(keys[1], &pod);
     store.put(keys[2], &claim);
     store.delete(&keys);
-    assert!(store.undo(&["-n=shop", "sts/db"]).ok().contains("restored 3 of 3"));
+    let follow = |said: Said| {
+        let said = said.failure(1);
+        store.follow(said.split_once("would start with empty ones").expect("is refused").1).ok()
+    };
+    let alone = store.undo(&["-n=shop", "sts/db"]);
+    assert_eq!(store.exist(keys), [false; 3]);
+    assert!(follow(alone).contains("restored 2 of 2"));
 
-    store.mark(keys[2]);
-    store.delete(&keys);
-    let said = store.undo(&["-n=shop", "sts/db"]).failure(1);
-    assert!(said.contains("shop/data-db-0") && store.get(keys[0]).is_empty(), "{said}");
-    assert!(store.follow(&said).ok().contains("restored 3 of 3"));
-
+    store.put(keys[1], &pod);
     let before = store.put(keys[0], set(0)) - 1;
     store.put(keys[2], object("PersistentVolumeClaim", "data-db-0", Some(("Pod", "db-0"))));
     store.delete(&keys[1..]);
     assert!(store.list(&[]).ok().contains("persistentvolumeclaim shop/data-db-0"));
-    store.undo(&["-n=shop", "sts/db", &format!("--to-revision={before}")]).ok();
+    follow(store.undo(&["-n=shop", "sts/db", &format!("--to-revision={before}")]));
     assert_eq!((store.read(keys[0]), store.read(keys[2])), (set(1), claim));
 }
 
@@ -654,6 +901,43 @@ fn a_definition_keeps_the_versions_in_which_objects_are_stored() {
         store.undo(&["crd/widgets.example.com", &before]).failure(1).contains("its version v2")
     );
     assert_eq!(store.read(DEFINITION), definition(&["v1", "v2"]));
+}
+
+#[test]
+fn an_object_in_a_dropped_version_and_a_node_with_a_taken_pod_range_stay_deleted() {
+    let store = Store::start(&[]);
+    let definition = |version| {
+        let object = with(
+            object("CustomResourceDefinition", "widgets", None),
+            "apiVersion",
+            "apiextensions.k8s.io/v1",
+        );
+        with(object, "spec.versions", json!([{"name": version}]))
+    };
+    let node = |name| with(object("Node", name, None), "spec.podCIDRs", json!(["10.244.1.0/24"]));
+    let keys = ["example.com/widgets/shop/w", "minions/old"];
+    store.put(DEFINITION, definition("v1beta1"));
+    store.put(keys[0], with(object("Widget", "w", None), "apiVersion", "example.com/v1beta1"));
+    store.put(keys[1], node("old"));
+    store.delete(&keys);
+    store.put(DEFINITION, definition("v1"));
+    store.put("minions/new", node("new"));
+    has_all(
+        &store.undo(&["--since=1"]).failure(1),
+        &["in the version v1beta1", "node new has its pod range 10.244.1.0/24"],
+    );
+    assert_eq!(store.exist(keys), [false; 2]);
+}
+
+#[test]
+fn history_finds_the_last_object_of_a_kind() {
+    let store = Store::start(&[]);
+    let keys = ["validatingadmissionpolicies/p", "roles/shop/r", "example.com/widgets/shop/w"];
+    keys.iter().for_each(|key| _ = store.put(key, object("Any", key, None)));
+    store.delete(&keys);
+    for name in ["validatingadmissionpolicy/p", "role/r", "widget.example.com/w"] {
+        has_all(&store.ctl(&["history", "-n=shop", name]), &["version 1", " deleted"]);
+    }
 }
 
 #[test]
