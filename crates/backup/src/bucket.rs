@@ -2,6 +2,7 @@
 //! appears when it is complete. The store keeps the parts of an interrupted upload, but does not list
 //! them; so a small object beside it, whose name ends with the owner and `.part`, has the upload's id.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs;
 use std::future::Future;
@@ -62,6 +63,8 @@ pub struct BucketSettings {
     pub cloud_credentials: bool,
     /// Whether a request that fails is repeated for a minute. Nobody repeats a command.
     pub is_patient: bool,
+    /// Variables that count before those of this process.
+    pub variables: BTreeMap<String, String>,
 }
 
 /// A bucket, or the names in it that begin with a prefix.
@@ -266,12 +269,16 @@ impl Bucket {
 fn connect(bucket: &str, settings: &BucketSettings) -> Result<AmazonS3Builder, String> {
     // A Secret that was made from a file, or with `echo`, ends with a line feed.
     let trimmed = |value: &str| Some(value.trim().to_owned()).filter(|value| !value.is_empty());
-    let variable = |name: &str| trimmed(&std::env::var(name).ok()?);
+    let variable = |name: &str| {
+        trimmed(&settings.variables.get(name).cloned().or_else(|| std::env::var(name).ok())?)
+    };
     let read = |path: &Path| fs::read_to_string(path);
     let credentials = credentials::find(variable, read, settings.cloud_credentials)?;
     let mut builder = AmazonS3Builder::new();
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    for name in names.filter(|name| name.starts_with("AWS_")) {
+    for name in
+        names.chain(settings.variables.keys().cloned()).filter(|name| name.starts_with("AWS_"))
+    {
         if let (Ok(key), Some(value)) = (name.to_ascii_lowercase().parse(), variable(&name)) {
             builder = builder.with_config(key, value);
         }

@@ -130,8 +130,10 @@ impl RestoreTarget {
             true => fitting.iter().max_by_key(|(_, backup)| by_time(backup)),
             false => fitting.iter().max_by_key(|(rank, backup)| (*rank, backup.order())),
         };
+        let restored = last_restore(&self.histories(catalog)?);
         let highest = fitting
             .iter()
+            .filter(|(rank, _)| latest.is_none_or(|(own, _)| *rank >= restored.min(*own)))
             .max_by_key(|(rank, backup)| (backup.found.revision, *rank, backup.order()));
         let (Some((_, latest)), Some((_, highest))) = (latest, highest) else {
             return Err(NO_SUCH.to_owned());
@@ -167,6 +169,12 @@ impl RestoreTarget {
         ))
     }
 
+    /// The same choice, narrowed to the newest timeline that it means.
+    pub(super) fn newest_timeline(&self, catalog: &Catalog) -> Result<Self, String> {
+        let newest = self.histories(catalog)?.last().map(|last| last.id.clone());
+        Ok(Self { history: newest.or(self.history.clone()), ..self.clone() })
+    }
+
     /// The last recovery point that the repository has.
     ///
     /// # Errors
@@ -188,17 +196,15 @@ impl RestoreTarget {
         let timelines = self.histories(catalog).map_err(RecoveryPointError::Unknown)?;
         let at = timelines.last().and_then(|last| end(last)).unwrap_or(Position::at(1));
         if let [.., last] = timelines[..]
-            && let Some(higher) =
-                timelines.iter().find(|it| it.id != last.id && it.end.revision > at.revision)
+            && let Some(higher) = timelines[last_restore(&timelines)..]
+                .iter()
+                .find(|it| it.id != last.id && it.end.revision > at.revision)
         {
             return Err(RecoveryPointError::Unknown(format!(
                 "an earlier timeline has higher revisions than the last one: choose with --timeline:\n  {higher}\n  {last}"
             )));
         }
-        let target = Self {
-            history: timelines.last().map(|last| last.id.clone()).or(self.history.clone()),
-            ..self.clone()
-        };
+        let target = self.newest_timeline(catalog).map_err(RecoveryPointError::Unknown)?;
         // Its member may have died before the verification. A restore checks it.
         let newest = timelines.last().and_then(|last| {
             catalog
@@ -216,6 +222,11 @@ impl RestoreTarget {
             .map_err(RecoveryPointError::Unknown)?
             .at_position(at, true)
     }
+}
+
+/// The place of the last timeline that began with a restore. Higher revisions before it were discarded on purpose.
+fn last_restore(timelines: &[&ListedTimeline]) -> usize {
+    timelines.iter().rposition(|listed| listed.is_restored()).unwrap_or(0)
 }
 
 #[cfg(test)]

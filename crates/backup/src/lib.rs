@@ -7,7 +7,6 @@
 //! - `utc`: times, as they stand in names and records.
 //! - `streams`: readers and writers that hash, or spare the page cache.
 //! - `timeline`: what tells the backups of two clusters apart, or of one before and after a restore.
-//! - `restored`: the trace that each restore leaves.
 //! - `keep`: the settings of retention.
 //! - `record`: what is known about a backup.
 //! - `deadline`: ends the wait for a directory that hangs.
@@ -24,11 +23,9 @@
 //! - `cycle`: what the leader does each time that it looks at the repository.
 //! - `choose`: the backup or the recovery point that a user means.
 //! - `restore`: the one function that chooses a recovery point, and the snapshot of it.
-//! - `bump`: the revision with which a restored cluster begins.
 
 mod backend;
 mod bucket;
-mod bump;
 pub mod changes;
 mod choose;
 mod credentials;
@@ -41,7 +38,6 @@ mod keep;
 mod record;
 mod repository;
 mod restore;
-mod restored;
 mod retention;
 mod save;
 mod streams;
@@ -51,7 +47,6 @@ mod verification;
 
 pub use backend::Backend;
 pub use bucket::{Bucket, BucketSettings};
-pub use bump::RevisionBump;
 pub use choose::RestoreTarget;
 pub use cycle::{BackupCycle, CycleOutcome};
 pub use encryption::Keys;
@@ -61,6 +56,6 @@ pub use repository::{Backup, Found, Repository};
 pub use restore::{RestorePlan, Until};
 pub use retention::Keep;
 pub use streams::AfterBytes;
-pub use timeline::{Cause, End, Parent, REVISION_BUMP, Timeline};
+pub use timeline::{Cause, End, Parent, Timeline};
 pub use utc::UtcTime;
 pub use verification::verify;

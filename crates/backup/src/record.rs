@@ -59,7 +59,7 @@ pub struct Notes {
     pub number: u64,
     /// The last log entry in the backup.
     pub entry: u64,
-    /// No lease, user or role has changed since its revision was made.
+    /// No lease, user or role has changed since its revision was made. Versions up to 0.4.0 demand the field.
     pub is_at_revision: bool,
     /// A digest of its leases, users and roles.
     pub tables: Option<u64>,

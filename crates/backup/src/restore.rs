@@ -12,6 +12,7 @@ use super::changes::{Catalog, RecoveryPoint, RecoveryPointError, RecoveryPoints}
 use super::choose::RestoreTarget;
 use super::error::BackupError;
 use super::repository::{Backup, Repository};
+use super::streams::AfterBytes;
 use super::utc::UtcTime;
 use super::verification::decompress;
 
@@ -22,11 +23,11 @@ pub enum Until {
     Backup,
     /// To the last change that is saved.
     Latest,
-    /// To a revision, or with an entry to an exact position.
+    /// To the end of a revision, or with an entry to an exact position.
     Position(Position),
     /// To a time.
     Time(UtcTime),
-    /// To the state before the last deletion of a key began.
+    /// To the state before a key was deleted, if the newest timeline has exactly one such deletion.
     BeforeDelete {
         /// The key.
         key: Vec<u8>,
@@ -92,7 +93,10 @@ impl<'a> RestorePlan<'a> {
             Until::Position(at) => meant()?.at_position(*at, target.backup.is_some())?,
             Until::Time(time) => meant()?.at_time(*time)?,
             Until::BeforeDelete { key, is_prefix } => {
-                let (point, text) = meant()?.before_delete(key, *is_prefix)?;
+                let points =
+                    target.newest_timeline(catalog).and_then(|it| it.points(repository, catalog));
+                let (point, text) =
+                    points.map_err(RecoveryPointError::Unknown)?.before_delete(key, *is_prefix)?;
                 deletion = Some(text);
                 point
             }
@@ -130,9 +134,20 @@ impl<'a> RestorePlan<'a> {
     /// # Errors
     /// A file that no other replaces is damaged, or cannot be read or written.
     pub fn write(&mut self, dir: &Path) -> Result<(PathBuf, Option<String>), RecoveryPointError> {
+        self.write_in_steps(dir, &mut |_| Ok(()))
+    }
+
+    /// Like [`Self::write`]. `after` is called with the number of bytes after each step.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn write_in_steps(
+        &mut self,
+        dir: &Path,
+        after: AfterBytes<'_>,
+    ) -> Result<(PathBuf, Option<String>), RecoveryPointError> {
         let base = dir.join("backup.db");
-        while let Err(error) = decompress(self.repository, self.point.base, &base, &mut |_| Ok(()))
-        {
+        while let Err(error) = decompress(self.repository, self.point.base, &base, after) {
             if !error.is_lasting() {
                 return Err(error.into());
             }
@@ -149,7 +164,7 @@ impl<'a> RestorePlan<'a> {
         if self.until == Until::Backup && self.bypassed.is_empty() {
             return Ok((base, None));
         }
-        let (path, sha256) = self.point.merge(self.repository, &base, &mut |_| Ok(()))?;
+        let (path, sha256) = self.point.merge(self.repository, &base, after)?;
         if let Until::BeforeDelete { key, .. } = &self.until
             && let Some(terminating) = terminating(&path, key)?
         {

@@ -13,9 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::error::BackupError;
 use super::utc::UtcTime;
 
-/// A restore bumps the revision by a multiple of this. No cluster writes half as much between two
-/// backups. It is what etcd's documentation recommends.
-pub const REVISION_BUMP: u64 = 1_000_000_000;
+/// The least number by which a restore has skipped revisions. No cluster writes half as much between two backups.
+pub(super) const REVISION_BUMP: u64 = 1_000_000_000;
 
 /// How a timeline began. It never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,21 +27,12 @@ pub struct Timeline {
     pub began: UtcTime,
     /// Why it began.
     pub cause: Cause,
-    /// Changes with each `recover`, which raises the terms of Raft by a large step.
+    /// Changes with each restore and each `recover`, which raise the terms of Raft by a large step.
     pub epoch: u64,
     /// Where it left another timeline.
     pub parent: Option<Parent>,
     /// How far its relatives had come when it began. One that has gone on since then ran beside it.
     pub follows: BTreeMap<String, End>,
-}
-
-impl Timeline {
-    /// The revision at which it began, or that of an empty store if it has left its parent at an unknown one.
-    pub(super) fn first_revision(&self) -> i64 {
-        let parent =
-            self.parent.as_ref().filter(|_| matches!(self.cause, Cause::Restore | Cause::Start));
-        parent.map_or(1, |parent| parent.revision.saturating_add_unsigned(parent.raise))
-    }
 }
 
 /// Why a timeline began.
@@ -52,7 +42,7 @@ pub enum Cause {
     /// The repository had no timeline of this cluster. With a parent, an earlier version could not prove that the
     /// cluster continued that one.
     Start,
-    /// `kelson backup restore`.
+    /// A restore of a backup or a snapshot.
     Restore,
     /// One member went on alone.
     Recover,
@@ -69,7 +59,7 @@ pub struct Parent {
     pub revision: i64,
     /// See `revision`.
     pub entry: u64,
-    /// By how much a restore has bumped the revision.
+    /// By how much the revision has risen at the restore.
     pub raise: u64,
     /// The members and the token that a restore was given.
     pub cluster: String,

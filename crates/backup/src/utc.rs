@@ -3,8 +3,10 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::Timestamp;
 use jiff::civil::{DateTime, datetime};
 use jiff::fmt::strtime;
+use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 /// Times count from here. A `Timestamp` would end a day before the year 10000.
@@ -28,6 +30,35 @@ impl UtcTime {
     /// A fraction of a second is dropped.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
+        Self::parse_with_zone(text).map(|(time, _)| time)
+    }
+
+    /// Like [`Self::parse`], for a time in the past that a user gives. `None`: the text is no time.
+    ///
+    /// # Errors
+    /// The time is in the future, or it has no zone and this machine does not run on UTC.
+    #[must_use]
+    pub fn parse_given(text: &str) -> Option<Result<Self, String>> {
+        let (time, has_zone) = Self::parse_with_zone(text)?;
+        Some(time.check_given((!has_zone).then(TimeZone::system), Self::now()))
+    }
+
+    /// `local` is the zone of the machine, if the time has named none.
+    fn check_given(self, local: Option<TimeZone>, now: Self) -> Result<Self, String> {
+        let instant = Timestamp::from_second(self.0.cast_signed()).unwrap_or(Timestamp::MAX);
+        match local.map(|zone| zone.to_offset(instant)).filter(|offset| offset.seconds() != 0) {
+            Some(offset) => Err(format!(
+                "this machine does not run on UTC, so the time needs a zone: add {offset} for local time, or Z for UTC"
+            )),
+            None if self > now => {
+                Err(format!("{self} is in the future: this machine's clock shows {now}"))
+            }
+            None => Ok(self),
+        }
+    }
+
+    /// Also tells whether the text names a zone.
+    fn parse_with_zone(text: &str) -> Option<(Self, bool)> {
         let text = text.trim();
         let in_utc = text.strip_suffix('Z').or_else(|| text.strip_suffix(" UTC"));
         let text = &in_utc.unwrap_or(text).replace('T', " ").replace(',', ".");
@@ -41,7 +72,10 @@ impl UtcTime {
             return None;
         }
         let local = time.to_datetime().ok()?.duration_since(EPOCH).as_secs();
-        Self::from_seconds((local - offset).try_into().ok()?)
+        Some((
+            Self::from_seconds((local - offset).try_into().ok()?)?,
+            in_utc.is_some() || time.offset().is_some(),
+        ))
     }
 
     /// `None`: the year has more than four digits.
@@ -94,6 +128,30 @@ impl TryFrom<String> for UtcTime {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_given_time_is_neither_ambiguous_nor_in_the_future() {
+        let now = UtcTime(1_798_137_005);
+        let check = |text, hours| {
+            let (time, has_zone) = UtcTime::parse_with_zone(text).expect(text);
+            time.check_given((!has_zone).then(|| TimeZone::fixed(jiff::tz::offset(hours))), now)
+        };
+        for (text, hours) in [
+            ("2026-12-24 18:30:05", 0),
+            ("2026-12-24T18:30:05Z", 1),
+            ("2026-12-24 19:30:05+01", -5),
+        ] {
+            assert_eq!(check(text, hours), Ok(now), "{text}");
+        }
+        assert!(
+            check("2026-12-24 12:00", 1)
+                .is_err_and(|refusal| refusal.contains("add +01 for local"))
+        );
+        assert!(
+            check("2026-12-24T18:30:06Z", 0)
+                .is_err_and(|refusal| refusal.contains("in the future"))
+        );
+    }
 
     #[test]
     fn times_are_read_as_they_are_written_and_shorter() {

@@ -97,3 +97,9 @@ impl Call for kelson_api::peer::BackupRequest {
     const PATH: &'static str = "/kelson.peer.Backup/Now";
     const IS_REPEATABLE: bool = false;
 }
+
+impl Call for kelson_api::peer::BackupOffRequest {
+    type Response = kelson_api::peer::BackupOffReply;
+    const PATH: &'static str = "/kelson.peer.Backup/Off";
+    const IS_REPEATABLE: bool = false;
+}

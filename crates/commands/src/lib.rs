@@ -5,6 +5,7 @@
 //!
 //! - `output`: printing, also if nobody reads it.
 //! - `interrupt`: Ctrl-C, and the temporary files that must not outlive it.
+//! - `member_config`: `--member-config`, which takes the settings of a command from those of a member.
 //! - `room`: the free space in a work directory.
 //! - `tools`: the commands for snapshots and for the files of a stopped member.
 //! - `ctl`: the command line client, `etcdctl`.
@@ -32,6 +33,7 @@ pub mod insight;
 mod interrupt;
 mod live;
 pub mod log;
+mod member_config;
 pub mod mirror;
 mod objects;
 pub mod preflight;

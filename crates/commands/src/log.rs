@@ -144,6 +144,7 @@ fn op_as_json(op: &Op) -> Value {
         Op::Alarm(request) => ("alarm", request.encode_to_vec()),
         Op::MembersChange(request) => ("members-change", request.encode_to_vec()),
         Op::MemberPublish(request) => ("member-publish", request.encode_to_vec()),
+        Op::RaiseRevision(request) => ("raise-revision", request.encode_to_vec()),
         Op::ClusterVersionSet(request) => ("cluster-version-set", request.encode_to_vec()),
         Op::AuthEnable(request) => ("auth-enable", request.encode_to_vec()),
         Op::AuthDisable(request) => ("auth-disable", request.encode_to_vec()),

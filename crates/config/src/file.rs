@@ -40,18 +40,27 @@ const TYPOGRAPHIC_QUOTES: [char; 7] =
 /// # Errors
 /// The file cannot be read, is not a YAML mapping, or holds a value that its flag refuses.
 pub(super) fn read(path: &str, settings: &mut Settings) -> Result<(), ConfigError> {
+    read_text(&text_of_file(path)?, path, settings)
+        .map_err(|error| ConfigError::invalid(format!("error in config file {path}: {error}")))
+}
+
+/// The content of a short text file.
+///
+/// # Errors
+/// The file cannot be read, is too long, or is no text.
+pub(super) fn text_of_file(path: &str) -> Result<String, ConfigError> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
         .map_err(|error| {
             ConfigError::invalid(format!("cannot read config file {path}: {error}"))
         })?;
-    let read = if bytes.len() as u64 > FILE_BYTES_MAX {
+    let text = if bytes.len() as u64 > FILE_BYTES_MAX {
         Err(format!("it has more than {FILE_BYTES_MAX} bytes"))
     } else {
-        decode(&bytes).and_then(|text| read_text(&text, path, settings))
+        decode(&bytes)
     };
-    read.map_err(|error| ConfigError::invalid(format!("error in config file {path}: {error}")))
+    text.map_err(|error| ConfigError::invalid(format!("error in config file {path}: {error}")))
 }
 
 fn read_text(text: &str, path: &str, settings: &mut Settings) -> Result<(), String> {

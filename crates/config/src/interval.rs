@@ -12,8 +12,8 @@ use super::value::{FlagValue, ValueKind, parse_long_duration, show_duration};
 
 const DAY: u64 = 24 * 3600;
 
-/// Runs that are looked at to find the longest pause between two. They cover a week of most lines.
-const LOOK_AHEAD: usize = 200;
+/// Days with runs that are looked at to find the longest pause between two runs. They cover a year.
+const LOOK_AHEAD: usize = 367;
 
 /// How often a task runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,12 +50,7 @@ impl Interval {
     pub fn longest(&self, now: u64) -> Duration {
         match self {
             Self::Every(interval) => *interval,
-            Self::Cron(cron) => {
-                let next = std::iter::successors(cron.next(now), |time| cron.next(*time));
-                let next: Vec<u64> = next.take(LOOK_AHEAD).collect();
-                let pauses = next.windows(2).map(|pair| pair[1] - pair[0]);
-                Duration::from_secs(pauses.max().unwrap_or(DAY))
-            }
+            Self::Cron(cron) => Duration::from_secs(cron.longest(now).unwrap_or(DAY)),
         }
     }
 }
@@ -81,6 +76,18 @@ impl Cron {
             Some(_) => Ok(cron),
             None => Err(format!("there is no day such as in \"{text}\"")),
         }
+    }
+
+    /// The longest pause in the year from `now`. Each day with runs has them at the same times.
+    fn longest(&self, now: u64) -> Option<u64> {
+        let first = self.next((now - now % DAY).saturating_sub(1))?;
+        let runs = std::iter::successors(Some(first), |time| self.next(*time));
+        let one_day = Vec::from_iter(runs.take_while(|time| time / DAY == first / DAY));
+        let span = one_day.last()? - first;
+        let mornings = std::iter::successors(Some(first), |time| self.next(time + span));
+        let mornings = Vec::from_iter(mornings.take(LOOK_AHEAD));
+        let nights = mornings.windows(2).map(|pair| pair[1] - pair[0] - span);
+        one_day.windows(2).map(|pair| pair[1] - pair[0]).chain(nights).max()
     }
 
     /// The first time after another one. Both are in seconds since 1970.
@@ -162,6 +169,16 @@ mod tests {
         assert_eq!(daily.rest(hours(11), now), Duration::ZERO, "it ran at 1:00");
         let workdays = Interval::parse("0 8 * * 1-5").expect("a cron line");
         assert_eq!(workdays.longest(now), hours(3 * 24));
+        // Frequent runs once hid the weekend, and an alert fired on each one.
+        for (line, minutes) in [
+            ("*/5 8-17 * * 1-5", 62 * 60 + 5),
+            ("* * 1-20 * *", 11 * 24 * 60 + 1),
+            ("0 0,23 * * *", 23 * 60),
+        ] {
+            let longest =
+                |day: u64| Interval::parse(line).expect(line).longest(now + day * DAY).as_secs();
+            assert_eq!([0, 3, 5].map(longest), [minutes * 60; 3], "{line}");
+        }
         let hourly = Interval::parse("1h").expect("a duration");
         assert_eq!(hourly.rest(hours(2), now), Duration::ZERO);
         assert_eq!((hourly.rest(hours(0), now), hourly.longest(now)), (hours(1), hours(1)));

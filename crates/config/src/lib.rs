@@ -25,6 +25,7 @@
 //! - `check`: validates the settings before a data file or socket is touched.
 //! - `file`: reads `--config-file`.
 //! - `source`: reads the command line and the environment.
+//! - `member_file`: reads the settings of a member for a command, from the file that starts the member.
 
 mod check;
 pub mod cipher_suites;
@@ -39,6 +40,7 @@ pub mod groups;
 mod interval;
 mod invalid;
 pub mod limits;
+mod member_file;
 pub mod memory;
 mod nearest;
 mod settings;
@@ -55,6 +57,7 @@ pub use flags::{Effect, FLAGS, Flag, OLD_NAMES, OldName, help_text};
 pub use gates::FeatureGates;
 pub use interval::Interval;
 pub use invalid::InvalidValue;
+pub use member_file::MemberFile;
 pub use settings::{ConfigError, Notice};
 pub use size::ByteSize;
 pub use source::{Invocation, LoadedConfig, load, usage_hint};

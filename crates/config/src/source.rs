@@ -44,14 +44,25 @@ pub fn load(
     arguments: &[String],
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<Invocation, ConfigError> {
+    match read(arguments, environment)? {
+        Err(other) => Ok(other),
+        Ok(settings) => finish(settings).map(|loaded| Invocation::Run(Box::new(loaded))),
+    }
+}
+
+/// The settings as they were given, or what the command line asks for instead of a member.
+pub(super) fn read(
+    arguments: &[String],
+    environment: impl IntoIterator<Item = (String, String)>,
+) -> Result<Result<Settings, Invocation>, ConfigError> {
     let environment: BTreeMap<String, String> = environment
         .into_iter()
         .filter(|(name, value)| name.starts_with("ETCD_") && !value.is_empty())
         .collect();
     let mut settings = Settings::default();
     let stray = match parse_arguments(arguments, &mut settings)? {
-        ParsedArguments::Help => return Ok(Invocation::Help),
-        ParsedArguments::Version => return Ok(Invocation::Version),
+        ParsedArguments::Help => return Ok(Err(Invocation::Help)),
+        ParsedArguments::Version => return Ok(Err(Invocation::Version)),
         ParsedArguments::Flags { stray } => stray,
     };
     if let Some(stray) = stray {
@@ -72,7 +83,7 @@ pub fn load(
         file::read(&path, &mut settings)?;
         settings.config.config_file = path;
     }
-    finish(settings).map(|loaded| Invocation::Run(Box::new(loaded)))
+    Ok(Ok(settings))
 }
 
 /// Reads the environment. A variable for a flag that the command line sets is an error.

@@ -14,6 +14,8 @@ pub enum Note {
     Compared,
     /// The `--quota-backend-bytes` of the last start; 0 = none was given.
     Quota,
+    /// The revision that a restore could not raise, because another member runs etcd.
+    NotRaised,
 }
 
 impl Note {
@@ -21,6 +23,7 @@ impl Note {
         match self {
             Self::Compared => "compared",
             Self::Quota => "quota",
+            Self::NotRaised => "not-raised",
         }
     }
 

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use kelson_storage::hooks::{has_etcd_log, has_etcd_snap, is_there, make_dir, names, sync_dir};
-use kelson_storage::{DataDir, OpenError};
+use kelson_storage::{DataDir, OpenError, check_movable, place_member};
 use rustix::fs::{FlockOperation, flock};
 
 use crate::last_writer::has_current_member;
@@ -20,7 +20,8 @@ pub(super) const OLD_MEMBER_DIR: &str = "member.etcd";
 pub(super) const EXPORTED_FILE: &str = "exported";
 /// How the names begin under which Kelson keeps former members beside `member`. Scripts that were
 /// written for etcd delete only `member`.
-const FORMER_MEMBERS: [&str; 3] = [OLD_MEMBER_DIR, "before-heal-", "before-rejoin-"];
+const FORMER_MEMBERS: [&str; 4] =
+    [OLD_MEMBER_DIR, "before-heal-", "before-rejoin-", "before-restore-"];
 
 /// A data directory that is being filled. Dropping it before `finish` or `keep` removes what was
 /// built, also if the disk is full: the old member, which may have to start again, needs the space.
@@ -32,16 +33,46 @@ pub struct ImportTarget {
 }
 
 impl ImportTarget {
-    /// Prepares a directory that is missing, empty, or has only former members.
+    /// Checks that a directory is missing, empty, or has only former members. With `aside`, it may have any
+    /// content, but not that path, where its member will go.
     ///
     /// # Errors
     /// The directory is not empty, or it is in use.
-    pub fn empty(data_dir: &Path) -> Result<Self, OpenError> {
+    pub fn check(data_dir: &Path, aside: Option<&Path>) -> Result<(), OpenError> {
         refuse_used(data_dir)?;
+        if let Some(aside) = aside {
+            if is_there(aside)? {
+                let reason =
+                    "an earlier restore has used this name: choose another one with --replace=NAME";
+                return Err(OpenError::io("create", aside, io::Error::other(reason)));
+            }
+            return if is_there(&data_dir.join("member"))? {
+                check_movable(data_dir)
+            } else {
+                Ok(())
+            };
+        }
         let is_former = |name: &str| FORMER_MEMBERS.iter().any(|former| name.starts_with(former));
         if names(data_dir)?.iter().any(|name| name != PART_DIR && !is_former(name)) {
             return Err(OpenError::NotEmpty { path: data_dir.to_owned() });
         }
+        Ok(())
+    }
+
+    /// Prepares a directory that is missing, empty, or has only former members.
+    ///
+    /// # Errors
+    /// As [`Self::check`].
+    pub fn empty(data_dir: &Path) -> Result<Self, OpenError> {
+        Self::beside(data_dir, None)
+    }
+
+    /// Prepares a directory that passes [`Self::check`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn beside(data_dir: &Path, aside: Option<&Path>) -> Result<Self, OpenError> {
+        Self::check(data_dir, aside)?;
         make_dir(data_dir)?;
         Self::build_in(&data_dir.join(PART_DIR))
     }
@@ -114,6 +145,23 @@ impl ImportTarget {
         fs::remove_dir_all(&self.part_dir)
             .map_err(|error| OpenError::io("remove", &self.part_dir, error))?;
         sync_dir(data_dir)
+    }
+
+    /// Exchanges the member with that of the data directory, in one step. `aside` becomes the data directory of the
+    /// former member, and stays empty if there is none.
+    ///
+    /// # Errors
+    /// The former member is in use, or a directory cannot be renamed.
+    pub fn replace(mut self, aside: &Path) -> Result<(), OpenError> {
+        let data_dir = self.part_dir.parent().unwrap_or(Path::new("."));
+        Self::check(data_dir, Some(aside))?;
+        sync_dir(&self.part_dir.join("member"))?;
+        // First, because the former member must never lie in a part directory, which the next import removes.
+        fs::rename(&self.part_dir, aside)
+            .map_err(|error| OpenError::io("rename", &self.part_dir, error))?;
+        let _lock = self.built.take();
+        sync_dir(data_dir)?;
+        place_member(aside, data_dir)
     }
 
     /// Leaves the complete member where it was built.

@@ -4,7 +4,7 @@
 //! | cluster version | names, URLs, removed ids | why |
 //! |---|---|---|
 //! | up to 3.5 | the same snapshot and log | etcd never reads the table in its database. 3.5.1 to 3.5.19 update no row there, and a restore by 3.4 leaves the rows of the lost cluster |
-//! | from 3.6 | the table in the database | etcd reads it, and takes promotions and publications from the log |
+//! | from 3.6 | the table in the database, unless a restore by 3.4 has just left it | etcd reads it, and takes promotions and publications from the log |
 //!
 //! The key `confState` of the database does not count by itself: a restore leaves that of the lost cluster.
 
@@ -58,6 +58,7 @@ impl Roster {
         let release = Release::of(&database.cluster_version);
         let raft = match replay(snap_dir, database, log)? {
             Some(roster) if release < Some(READS_TABLE) => return Ok(roster),
+            Some(roster) if has_lost_table(database, log, &roster) => return Ok(roster),
             Some(roster) => ConfState::of(&Vec::from_iter(roster.at.members.into_values())),
             None if release >= Some(NEEDS_NO_SNAPSHOT) => ConfState::of(&database.members),
             None => {
@@ -171,6 +172,17 @@ pub(crate) fn max_learners(database: &DatabaseMetadata, id: u64) -> usize {
 /// Whether an etcd of this cluster may have been started with a higher limit for learners than one.
 pub(crate) fn may_have_more_learners(database: &DatabaseMetadata) -> bool {
     Release::of(&database.cluster_version) >= Some(READS_TABLE)
+}
+
+/// Whether the table of members is that of the cluster before a restore. etcdctl 3.4 leaves it, and the cluster
+/// version, as they are in the snapshot. No member has run on such files: an election would have added an entry.
+fn has_lost_table(database: &DatabaseMetadata, log: &EtcdLog, roster: &Roster) -> bool {
+    let restored = LogId { term: 1, index: roster.at.members.len() as u64 };
+    let is_fresh = log.last == restored && log.snapshots.last() == Some(&restored);
+    let row = |row: &Member| (row.id, row.peer_ur_ls.clone());
+    is_fresh
+        && BTreeSet::from_iter(database.members.iter().map(row))
+            != BTreeSet::from_iter(roster.at.members.values().map(row))
 }
 
 /// Raft's record; `None` if the log goes on from no snapshot that can be read.

@@ -40,7 +40,7 @@ pub use self::core::config::{CompletionHook, NodeConfig, Simulated, Standby, Sta
 pub use self::core::connect::{
     PeerConnector, PeerIo, authority_of, channel_to, lazy_channel, plain_connector,
 };
-pub use self::core::epoch::epoch_of;
+pub use self::core::epoch::{epoch_of, first_term_after};
 pub use self::core::error::StartError;
 pub use self::core::http2_probe::{Http2Answer, probe_http2};
 pub use self::core::identity::{bootstrap_member_id, cluster_id};

@@ -65,6 +65,10 @@ pub fn replacement(id: &str) -> String {
     )
 }
 
+/// The fix for members that were restored differently.
+pub const RESTORE_AGAIN: &str = "Restore all members again, from the same snapshot or recovery point and with the same \
+                                 flags, or replace the member that differs with `kelson recover --rejoin`.";
+
 /// The fix for members with different keys, of which none has a majority.
 pub const UNDECIDED: &str = "Remove no member and delete no data. Save a snapshot of each member, and compare \
                              their keys to find the sound one. Copy the directory of a stopped member before \

@@ -132,6 +132,12 @@ pub struct State {
     /// Flags whose file is missing, closed to the member, or without a certificate.
     pub unreadable_certificates: Vec<String>,
     pub backups: Option<Backups>,
+    /// The cluster has made backups, and nobody has turned them off.
+    pub expects_backups: bool,
+    /// It does not serve, because no majority has confirmed its revision.
+    pub lacks_confirmation: bool,
+    /// The revision that a restore has kept, because another member could not raise it.
+    pub not_raised: Option<i64>,
     /// Where it has last compared its keys with those of others; 0 = not since its start.
     pub compared_revision: Option<i64>,
     /// Ids of the members that have other keys than a majority of the voters.
@@ -218,6 +224,8 @@ pub struct Backups {
     pub unshared: Option<String>,
     /// The values of the flags that all members should have in common. Versions before 0.4.0 tell none.
     pub flags: BTreeMap<String, String>,
+    /// Digests of the keys that can decrypt new backups.
+    pub keys: Vec<String>,
     /// The retention that it follows because the repository has noted it, if its own flags keep less.
     pub held_retention: Option<String>,
 }
@@ -378,6 +386,13 @@ impl Member {
 }
 
 impl Report {
+    /// How many keys can decrypt new backups; 0 without encryption.
+    #[must_use]
+    pub fn backup_keys(&self) -> usize {
+        let backups = self.states().filter_map(|(_, state)| state.backups.as_ref());
+        std::collections::BTreeSet::from_iter(backups.flat_map(|backups| &backups.keys)).len()
+    }
+
     /// Whether the report was made for a client without a login, which sees no names, addresses or events.
     #[must_use]
     pub fn is_anonymous(&self) -> bool {

@@ -30,9 +30,6 @@ const STEP_PAIRS_MAX: u64 = 65_536;
 const STEP_PART: u64 = 4;
 const STEP_BYTES: usize = 16 << 20;
 
-/// Largest revision that is accepted. No store reaches it, and later increments cannot overflow.
-pub const REVISION_MAX: i64 = i64::MAX / 4;
-
 /// Why a state could not be built.
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {

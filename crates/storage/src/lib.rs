@@ -46,8 +46,9 @@ pub use base::options::Options;
 pub use base::sync_delay::SYNC_DELAY_VARIABLE;
 pub use base::times::{DurationHistogram, StoreTimes, first_range_of, logged_range};
 pub use base::types::{
-    AuthRows, Changes, CompactionTicket, Fatal, FeedEvent, GrantedLease, LeaseRow, LogId, Outcome,
-    Position, RecentRevisions, Reply, RevisionEvents, RevisionKey, Row, Rules, Sizes, Stats,
+    AuthRows, BACKUPS_OFF, BACKUPS_ON, Changes, CompactionTicket, Fatal, FeedEvent, GrantedLease,
+    LeaseRow, LogId, Outcome, Position, RecentRevisions, Reply, RevisionEvents, RevisionKey, Row,
+    Rules, Sizes, Stats,
 };
 pub use build::Imported;
 pub use mvcc::changed::PreviousRows;
@@ -59,6 +60,7 @@ pub use mvcc::hash::HashKv;
 pub use mvcc::journal::{LeaseTimes, TableChange, TableOp};
 pub use mvcc::listing::Listing;
 pub use mvcc::maintenance::StoreMaintenance;
+pub use mvcc::raise::{PendingRaise, Raised};
 pub use mvcc::reader::Reader;
 pub use mvcc::store::Store;
 pub use mvcc::streamed::{StreamChunk, StreamedRange};

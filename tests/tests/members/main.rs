@@ -15,6 +15,7 @@ mod slow {
     mod failover;
     mod huge_revisions;
     mod plain_http;
+    mod raises;
     mod read_only;
     mod recover;
     mod repair;
@@ -51,6 +52,7 @@ mod nightly {
     mod memory;
     mod one_way;
     mod power_loss;
+    mod random_restores;
     mod ten_times;
     mod transitions;
     mod watch_rules;

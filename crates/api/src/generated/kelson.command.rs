@@ -18,7 +18,7 @@ pub struct Command {
     pub auth_info: ::core::option::Option<AuthInfo>,
     #[prost(
         oneof = "command::Op",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41"
     )]
     pub op: ::core::option::Option<command::Op>,
 }
@@ -48,6 +48,8 @@ pub mod command {
         MemberPublish(super::MemberPublish),
         #[prost(message, tag = "20")]
         ClusterVersionSet(super::ClusterVersionSet),
+        #[prost(message, tag = "21")]
+        RaiseRevision(super::RaiseRevision),
         #[prost(message, tag = "30")]
         AuthEnable(super::super::super::etcdserverpb::AuthEnableRequest),
         #[prost(message, tag = "31")]
@@ -106,6 +108,19 @@ pub struct MemberPublish {
 pub struct ClusterVersionSet {
     #[prost(string, tag = "1")]
     pub version: ::prost::alloc::string::String,
+}
+/// Raises the revision after a restore or a recovery, and compacts all earlier ones. It has no form for etcd.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RaiseRevision {
+    /// The last log entry that the restore or the recovery has written. A raise after it makes this one needless.
+    #[prost(uint64, tag = "1")]
+    pub after: u64,
+    /// The highest revision that the backup repository knew.
+    #[prost(int64, tag = "2")]
+    pub floor: i64,
+    /// The clock of the proposing member, in microseconds since 1970.
+    #[prost(int64, tag = "3")]
+    pub clock: i64,
 }
 /// The client that makes a request. All fields are empty if it has not authenticated.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

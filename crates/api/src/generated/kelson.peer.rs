@@ -452,6 +452,24 @@ pub struct ChainReply {
     /// Index up to which a restart applies the log without a leader. Older members do not tell it.
     #[prost(uint64, optional, tag = "5")]
     pub durable_index: ::core::option::Option<u64>,
+    /// The state at `index`, if the member still knows it.
+    #[prost(message, optional, tag = "6")]
+    pub fingerprint: ::core::option::Option<StateFingerprint>,
+    /// The member was restored, and waits until the revision is raised. Absent: its version cannot raise it.
+    #[prost(bool, optional, tag = "7")]
+    pub awaits_raise: ::core::option::Option<bool>,
+}
+/// What two members have in common after the same log entry, if they began with the same data.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StateFingerprint {
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// The revision before the last raise; 0 = there was none.
+    #[prost(int64, tag = "2")]
+    pub raised_from: i64,
+    /// A digest of leases, users and roles. Only a state that Kelson has restored tells it.
+    #[prost(fixed64, optional, tag = "3")]
+    pub tables: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VersionRequest {}
@@ -512,6 +530,10 @@ pub struct BackupReply {
     #[prost(string, tag = "2")]
     pub history: ::prost::alloc::string::String,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupOffRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupOffReply {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinalizeRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4330,7 +4352,7 @@ pub mod backup_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// For `kelson backup now`. This service is on the client listeners.
+    /// For `kelson backup now` and `off`. This service is on the client listeners.
     #[derive(Debug, Clone)]
     pub struct BackupClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4429,6 +4451,24 @@ pub mod backup_client {
             req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Backup", "Now"));
             crate::unary::call(&mut self.inner, req, path).await
         }
+        /// Lets the cluster forget that it has made backups. A member with a repository answers FAILED_PRECONDITION.
+        pub async fn off(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BackupOffRequest>,
+        ) -> std::result::Result<tonic::Response<super::BackupOffReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let path = http::uri::PathAndQuery::from_static("/kelson.peer.Backup/Off");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Backup", "Off"));
+            crate::unary::call(&mut self.inner, req, path).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4451,8 +4491,13 @@ pub mod backup_server {
             &self,
             request: tonic::Request<super::BackupRequest>,
         ) -> std::result::Result<tonic::Response<super::BackupReply>, tonic::Status>;
+        /// Lets the cluster forget that it has made backups. A member with a repository answers FAILED_PRECONDITION.
+        async fn off(
+            &self,
+            request: tonic::Request<super::BackupOffRequest>,
+        ) -> std::result::Result<tonic::Response<super::BackupOffReply>, tonic::Status>;
     }
-    /// For `kelson backup now`. This service is on the client listeners.
+    /// For `kelson backup now` and `off`. This service is on the client listeners.
     #[derive(Debug)]
     pub struct BackupServer<T> {
         inner: Arc<T>,
@@ -4557,6 +4602,48 @@ pub mod backup_server {
                     let inner = self.inner.clone();
                     let fut = {
                         let method = NowSvc(inner);
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        crate::unary::Method::new(method).serve(grpc, req)
+                    };
+                    fut
+                }
+                "/kelson.peer.Backup/Off" => {
+                    #[allow(non_camel_case_types)]
+                    struct OffSvc<T: Backup>(pub Arc<T>);
+                    impl<T: Backup> tonic::server::UnaryService<super::BackupOffRequest>
+                    for OffSvc<T> {
+                        type Response = super::BackupOffReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BackupOffRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::off(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = {
+                        let method = OffSvc(inner);
                         let codec = crate::unary::AnyCodec;
                         let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

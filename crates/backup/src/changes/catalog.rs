@@ -9,7 +9,6 @@ use super::file::{ChangeFile, files, reach};
 use crate::backend::Backend;
 use crate::error::BackupError;
 use crate::repository::{Backup, Repository};
-use crate::restored::RestoredMember;
 use crate::timeline::{Cause, End, Parent, REVISION_BUMP, Timeline};
 
 /// Backups, changes and their timelines.
@@ -21,7 +20,8 @@ pub struct Catalog {
     pub files: Vec<ChangeFile>,
     /// Each comes after those that it follows.
     pub histories: Vec<ListedTimeline>,
-    pub(crate) restored: Vec<RestoredMember>,
+    /// The highest revision at which a restore by 0.4.0 has begun. Its cluster may never have saved anything.
+    restored_at: i64,
 }
 
 /// A timeline that has backups in the repository.
@@ -47,8 +47,7 @@ impl ListedTimeline {
     /// Whether another timeline had ended when this one began.
     pub(crate) fn succeeds(&self, other: &Self) -> bool {
         let noted = self.history.as_ref().and_then(|timeline| timeline.follows.get(&other.id));
-        // Format version 1 and `snapshot restore` name no parent. Only their bumped revisions tell of
-        // the restore.
+        // Restores by earlier versions may name no parent. Only their bumped revisions tell of them.
         let is_bumped = !self.is_rehearsal()
             && self.begin.revision.saturating_sub(other.end.revision)
                 > (REVISION_BUMP / 2).cast_signed();
@@ -60,6 +59,11 @@ impl ListedTimeline {
         self.history.as_ref().is_some_and(|it| {
             it.cause == Cause::Restore && it.parent.as_ref().is_some_and(|it| it.known.is_empty())
         })
+    }
+
+    /// Whether it began with a restore, which returns to an earlier state on purpose.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.history.as_ref().is_some_and(|timeline| timeline.cause == Cause::Restore)
     }
 
     /// Like [`Self::succeeds`], and its records say so.
@@ -76,7 +80,9 @@ impl ListedTimeline {
         left.filter(is_near).map_or(self.begin.revision, |left| left.min(self.begin.revision))
     }
 
-    pub(crate) fn has_member(&self, cluster_id: &str, data_dirs: &[String]) -> bool {
+    /// Whether one of these data directories has served in it.
+    #[must_use]
+    pub fn has_member(&self, cluster_id: &str, data_dirs: &[String]) -> bool {
         self.cluster_id == cluster_id && data_dirs.iter().any(|id| self.data_dirs.contains(id))
     }
 }
@@ -109,14 +115,13 @@ impl Catalog {
     /// The repository cannot be read.
     pub fn read(repository: &Repository) -> Result<Self, BackupError> {
         let names = BTreeMap::from_iter(repository.backend().stored_names()?);
-        let restored = names.keys().filter_map(|name| RestoredMember::parse(name)).collect();
-        Ok(Self { restored, ..Self::new(repository.backups(&names)?, files(names.keys())) })
+        let restored_at = names.keys().filter_map(|name| revision_of_note(name)).max().unwrap_or(0);
+        Ok(Self { restored_at, ..Self::new(repository.backups(&names)?, files(names.keys())) })
     }
 
     pub(crate) fn new(mut backups: Vec<Backup>, files: Vec<ChangeFile>) -> Self {
         sort_in_former(&mut backups);
-        let mut catalog =
-            Self { histories: listed(&backups), backups, files, restored: Vec::new() };
+        let mut catalog = Self { histories: listed(&backups), backups, files, restored_at: 0 };
         let ends = catalog.histories.iter().map(|listed| {
             let ends = catalog.files_of(&listed.id).map(|file| End::new(file.to, file.last_time()));
             ends.fold(listed.end, End::max)
@@ -146,6 +151,55 @@ impl Catalog {
         let records = self.backups_of(timeline).filter_map(|backup| backup.found.record.as_ref());
         let chains = BTreeSet::from_iter(records.filter_map(|record| record.chain.as_ref()));
         self.files.iter().filter(move |file| file.line == timeline || chains.contains(&file.line))
+    }
+
+    /// The highest revision that a client may have seen, as far as the repository knows.
+    #[must_use]
+    pub fn highest_revision(&self) -> i64 {
+        let backups = self.backups.iter().map(|backup| backup.found.revision);
+        backups
+            .chain(self.files.iter().map(|file| file.to.revision))
+            .fold(self.restored_at, i64::max)
+    }
+
+    /// The last epoch of Raft's terms that the repository knows.
+    #[must_use]
+    pub fn highest_epoch(&self) -> u64 {
+        self.histories
+            .iter()
+            .filter_map(|listed| Some(listed.history.as_ref()?.epoch))
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Checks the `--bump-revision` in `origin.raise` for the restore of the member `name`.
+    ///
+    /// # Errors
+    /// Clients have seen some of the revisions that would follow.
+    pub fn check_bump(&self, origin: &Parent, name: &str) -> Result<(), String> {
+        let own = self.histories.iter().find(|listed| listed.id == origin.id);
+        let twins = self
+            .histories
+            .iter()
+            .filter(|it| own.is_some_and(|own| own.cluster_id == it.cluster_id));
+        // The other members of this restore may have started.
+        let is_joined = |listed: &&ListedTimeline| {
+            let parent = listed.history.as_ref().and_then(|timeline| timeline.parent.as_ref());
+            !listed.members.contains(name)
+                && parent.is_some_and(|it| {
+                    (&it.id, it.revision, it.raise) == (&origin.id, origin.revision, origin.raise)
+                })
+        };
+        let others = self.relatives(&origin.id).chain(twins).filter(|listed| !is_joined(listed));
+        let seen = others.map(|listed| listed.end.revision).fold(self.restored_at, i64::max);
+        match origin.revision.saturating_add_unsigned(origin.raise) > seen {
+            true => Ok(()),
+            false => Err(format!(
+                "clients may have seen revision {seen}, so --bump-revision={} would repeat some: omit the flag, and the \
+                 cluster raises its revision by itself",
+                origin.raise
+            )),
+        }
     }
 
     /// What a restore of a position tells the new cluster, without its revision bump and its members.
@@ -224,6 +278,11 @@ impl Catalog {
             self.histories.iter().find(|listed| listed.id == id).map(follows).unwrap_or_default();
         self.histories.iter().filter(move |listed| !follows(listed).is_disjoint(&own))
     }
+}
+
+/// Reads the name of the note that a restore by 0.4.0 has left: `TIME-restored-at-REVISION-DIGESTS.json`.
+fn revision_of_note(name: &str) -> Option<i64> {
+    name.strip_suffix(".json")?.split_once("-restored-at-")?.1.split('-').next()?.parse().ok()
 }
 
 /// The timelines that backups name.
@@ -309,6 +368,22 @@ mod tests {
         };
         assert!(succeeds("2026-12-03", 1_000_000_005));
         assert!(!succeeds("2026-12-01", 1_000_000_005) && !succeeds("2026-12-03", 99));
+    }
+
+    #[test]
+    fn the_notes_of_former_restores_count() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let note = "2027-01-06T10-30-00Z-restored-at-1000000009-e3b0c44298fc-ab12ab12ab12-ca0df2c95aa1.json";
+        std::fs::write(dir.path().join(note), "{}").expect("writes");
+        let catalog = Catalog::read(&crate::repository::tests::at(dir.path())).expect("reads");
+        assert_eq!(catalog.highest_revision(), 1_000_000_009);
+        let check =
+            |raise| catalog.check_bump(&Parent { revision: 9, raise, ..Parent::default() }, "m");
+        assert!(
+            check(REVISION_BUMP)
+                .is_err_and(|refusal| refusal.contains("may have seen revision 1000000009"))
+        );
+        assert_eq!(check(2 * REVISION_BUMP), Ok(()));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::PoisonError;
 
-use kelson_storage::Reader;
+use kelson_storage::{Position, Reader};
 
 use super::catalog::{Catalog, ListedTimeline};
 use super::current_timeline::CurrentTimeline;
@@ -68,9 +68,7 @@ impl Member<'_> {
         let has_left = |listed: &&ListedTimeline| {
             unlisted.is_some_and(|last| last.follows.contains_key(&listed.id))
         };
-        if let Some(last) =
-            unlisted.filter(|last| last.epoch == *epoch && open.iter().all(has_left))
-        {
+        if let Some(last) = unlisted.filter(|_| open.iter().all(has_left)) {
             return Ok(last.clone());
         }
         let at = self.reader.position();
@@ -101,8 +99,11 @@ impl Member<'_> {
 
         for listed in &open {
             let is_behind = at.revision < listed.end.revision || at.entry < listed.end.entry;
-            if is_behind || listed.history.as_ref().is_some_and(|timeline| timeline.epoch != *epoch)
-            {
+            // A recovery leaves one member. A member that is restored after the others also raises the epoch.
+            let is_alone = data_dirs.iter().filter(|id| listed.data_dirs.contains(*id)).count() < 2;
+            let has_other_epoch =
+                listed.history.as_ref().is_some_and(|timeline| timeline.epoch != *epoch);
+            if is_behind || has_other_epoch && is_alone && !is_last(listed) {
                 continue;
             }
             // Nothing goes back while a process runs.
@@ -124,6 +125,12 @@ impl Member<'_> {
             {
                 return Ok(timeline);
             }
+            let parent = parent.or_else(|| self.before_snapshot_restore(catalog));
+            let raised = self.reader.raised();
+            let parent = parent.map(|it| Parent {
+                raise: raised.map_or(it.raise, |by| by.to.abs_diff(it.revision)),
+                ..it
+            });
             return Ok(begin(
                 id,
                 if parent.is_some() { Cause::Restore } else { Cause::Start },
@@ -144,6 +151,17 @@ impl Member<'_> {
         let revision = at.revision.min(left.end.revision);
         let parent = Parent { id: left.id.clone(), revision, ..Parent::default() };
         Ok(begin(id, cause, Some(parent)))
+    }
+
+    /// A snapshot names no timeline. A cluster that is made from one succeeds the cluster with the same id, whose
+    /// peer URLs it has. An empty cluster does not, because nobody has chosen its data.
+    fn before_snapshot_restore(&self, catalog: &Catalog) -> Option<Parent> {
+        let same =
+            || catalog.histories.iter().filter(|listed| listed.cluster_id == self.cluster.id);
+        let open = same().filter(|listed| !same().any(|later| later.succeeds(listed)));
+        let [last] = Vec::from_iter(open)[..] else { return None };
+        let revision = self.reader.restored_at().unwrap_or(self.reader.revision());
+        self.reader.is_imported().then(|| catalog.parent(last.id.clone(), Position::at(revision)))
     }
 
     /// A migration gives a member a new data directory, and it may know those of the others only later. Its keys

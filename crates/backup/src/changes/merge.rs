@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
-use kelson_etcd_files::{Database, DatabaseMetadata, SnapshotWriter};
+use kelson_etcd_files::{Database, DatabaseMetadata, EtcdFileError, SnapshotWriter};
 use kelson_storage::{AuthRows, LeaseRow, LeaseTimes, RevisionKey, Row, TableChange, TableOp};
 
 use super::block::{Block, ChangedRow};
@@ -51,7 +51,15 @@ impl RecoveryPoint<'_> {
         let failed = |error| BackupError::content(&data_file, error);
         let database = Database::open(base).map_err(failed)?;
         let mut writer = SnapshotWriter::create(&path).map_err(failed)?;
-        database.for_each_row(|row| writer.add(row)).map_err(failed)?;
+        let copied = database.for_each_row(|row| {
+            after(row.kv.len() as u64).map_err(|source| EtcdFileError::Io {
+                doing: "read",
+                path: base.to_owned(),
+                source,
+            })?;
+            writer.add(row)
+        });
+        copied.map_err(failed)?;
         let metadata = database.metadata().map_err(failed)?;
         let mut tables = Tables::new(metadata);
         let target = self.position();

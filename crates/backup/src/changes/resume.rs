@@ -8,7 +8,7 @@ use kelson_api::mvccpb::KeyValue;
 use kelson_storage::{Position, Reader, RevisionPin, TableOp};
 
 use super::block::{ChangedRow, StateDigest, TimeIndexEntry};
-use super::catalog::Catalog;
+use super::catalog::{Catalog, ListedTimeline};
 use super::current_timeline::CurrentTimeline;
 use super::file::ChangeFile;
 use crate::backend::Backend;
@@ -143,6 +143,33 @@ pub(super) fn fit(
     start.file = Some(file.clone());
     start.index_entry = last.and_then(|block| block.marks.last().copied());
     Ok(Fit::Continues(Box::new(start)))
+}
+
+/// Whether a stopped member that has applied its whole log has every write that a timeline has saved. Blocking.
+///
+/// # Errors
+/// A file that would tell cannot be read.
+pub fn has_all_saved(
+    backend: &Backend,
+    catalog: &Catalog,
+    listed: &ListedTimeline,
+    reader: &Reader,
+) -> Result<bool, BackupError> {
+    let at = reader.position();
+    // The log of a deposed leader may end with other writes than those that were acknowledged.
+    if listed.end.revision > at.revision
+        || has_saved_keys(backend, catalog, &listed.id, reader)? == Some(false)
+    {
+        return Ok(false);
+    }
+    for file in catalog.exact_files(&listed.id).filter(|file| file.to > at) {
+        for block in file.blocks(backend)? {
+            if block?.tables.iter().any(|change| change.position() > at) {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
 }
 
 /// Whether this member had the state of a backup; `None` if it cannot tell.

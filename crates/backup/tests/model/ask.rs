@@ -202,9 +202,9 @@ fn is_meant(
     let past = &past_states[index];
     match question {
         Question::Revision(revision) => {
-            let is_right_after = index == 0 || past_states[index - 1].revision < revision;
-            past.revision == revision
-                && (is_right_after || past.is_saved && point.base.revision == revision)
+            let is_last = past_states.get(index + 1).is_none_or(|next| next.revision > revision);
+            // Otherwise the repository ends within this revision.
+            past.revision == revision && (is_last || point.entry != u64::MAX)
         }
         Question::Time(time) => past.times.iter().any(|times| times.contains(&time)),
         Question::BeforeDelete(key) => {

@@ -24,8 +24,6 @@ pub(crate) struct Past {
     pub(crate) state: State,
     /// What the clock showed meanwhile.
     pub(crate) times: Vec<RangeInclusive<u64>>,
-    /// A backup was made of it.
-    pub(crate) is_saved: bool,
 }
 
 /// What a cluster has been through since its start, a restore, a rollback or a `recover`.
@@ -38,7 +36,7 @@ pub(crate) struct Branch {
 
 impl Branch {
     pub(crate) fn new(revision: i64, state: State, time: u64) -> Self {
-        let first = Past { revision, state, times: vec![time..=time], is_saved: false };
+        let first = Past { revision, state, times: vec![time..=time] };
         Self { past_states: vec![first], histories: BTreeSet::new() }
     }
 
@@ -111,12 +109,7 @@ impl Cluster {
             let op = self.draw(random);
             let Past { mut revision, mut state, .. } = self.branch.last().clone();
             revision += i64::from(state.apply(&op));
-            self.branch.past_states.push(Past {
-                revision,
-                state,
-                times: vec![now..=now],
-                is_saved: false,
-            });
+            self.branch.past_states.push(Past { revision, state, times: vec![now..=now] });
             ops.push(op);
         }
         self.disk.apply(ops);
@@ -173,7 +166,6 @@ impl Cluster {
                 revision: revision + 1,
                 state,
                 times: vec![now..=now],
-                is_saved: false,
             });
             self.disk.apply(vec![op]);
             self.write(random, now);
@@ -269,12 +261,9 @@ impl Cluster {
             work_dir,
             is_recent: &|_| !is_due,
         };
-        let mut has_read = false;
         let seen = cycle.run(&mut |_| {
-            has_read = true;
             if is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
         });
-        self.branch.last().is_saved |= has_read;
         let Ok(seen) = seen else { return false };
         let is_there =
             repository.list().expect("lists").iter().any(|found| {

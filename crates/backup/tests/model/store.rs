@@ -104,13 +104,14 @@ impl Disk {
     }
 
     /// Fills a new directory from a snapshot file.
-    pub(crate) fn restore(snapshot: &Path, dir: PathBuf, raise: u64) -> Self {
-        let plan = ImportPlan {
-            applied: LogId { term: 1, index: 1 },
-            raise: Some(raise),
-            ..ImportPlan::default()
-        };
-        Self::import(snapshot, dir, plan)
+    pub(crate) fn restore(snapshot: &Path, dir: PathBuf, floor: i64, now: u64) -> Self {
+        let plan = ImportPlan { applied: LogId { term: 1, index: 1 }, ..ImportPlan::default() };
+        let mut disk = Self::import(snapshot, dir, plan);
+        let now = std::time::UNIX_EPOCH + Duration::from_secs(now);
+        disk.apply(vec![Op::RaiseRevision(
+            kelson_storage::PendingRaise { after: 1, floor }.command(now),
+        )]);
+        disk
     }
 
     /// The same state in a new directory, without the log that has led to it.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use age::secrecy::ExposeSecret;
 use fastrand::Rng;
 use kelson_backup::changes::Catalog;
-use kelson_backup::{BucketSettings, Keep, Repository, RestoreTarget, RevisionBump};
+use kelson_backup::{BucketSettings, Keep, Repository, RestoreTarget};
 use kelson_testkit::tree::copy_dir;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
@@ -41,6 +41,8 @@ pub(crate) struct World {
     pub(crate) now: u64,
     /// The highest revision of a restored cluster that has never saved.
     unsaved: i64,
+    /// The clock has gone back. A restore then passes only the revisions that the repository has.
+    has_wrong_clock: bool,
     cluster: Option<Cluster>,
     /// A copy of the stopped member, and what it had been through.
     copy: Option<(PathBuf, kelson_backup::Cluster, Branch)>,
@@ -75,6 +77,7 @@ impl World {
             kept_from: None,
             now: 1_800_000_000,
             unsaved: 0,
+            has_wrong_clock: false,
             cluster: None,
             copy: None,
             trouble: Trouble::None,
@@ -210,12 +213,16 @@ impl World {
     }
 
     fn jump(&mut self) {
-        let by = self.random.choice([-86_400, -7, -2, 30, 40 * 86_400]).expect("a number");
+        let by = self
+            .random
+            .choice([-365 * 86_400, -86_400, -7, -2, 30, 40 * 86_400])
+            .expect("a number");
         let before = self.now;
         let now = self.now.saturating_add_signed(by);
         // A short jump ahead cannot be told from a pause.
         self.cluster().wait(before.min(now)..=now, false);
         self.kept_from = None;
+        self.has_wrong_clock |= by < 0;
         self.now = now;
     }
 
@@ -369,9 +376,6 @@ impl World {
         if !lost.to_string_lossy().contains(".changes") {
             self.kept_from = None;
         }
-        if lost.to_string_lossy().contains("-restored-at-") {
-            self.unsaved = 0;
-        }
         fs::remove_file(lost).expect("removes");
         self.has_lost = true;
     }
@@ -428,7 +432,11 @@ impl World {
 
     fn recover(&mut self) {
         self.restart();
-        self.copy.iter_mut().for_each(|(_, names, _)| names.epoch += 1);
+        let rejoined = self.id();
+        if let Some((_, names, _)) = &mut self.copy {
+            names.epoch += 1;
+            names.data_dirs[1] = rejoined;
+        }
         self.roll_back();
     }
 
@@ -503,15 +511,14 @@ impl World {
         let point = target.points(&repository, &catalog).ok()?.at_revision(revision, false).ok()?;
         let (snapshot, _) = point.write(&repository, &self.new_dir(), &mut |_| Ok(())).ok()?;
         let mut origin = catalog.parent(point.history.clone(), point.position());
-        let names = BTreeSet::from(["m".to_owned()]);
-        let bump = RevisionBump { origin: &origin, name: "m", names, given: None };
-        let raise = bump.choose(&catalog).expect("one member needs no question").0;
-        origin.raise = bump.note(&repository, &catalog, raise, !is_successor).expect("it is noted");
         origin.known.retain(|_| is_successor);
-        let disk = Disk::restore(&snapshot, self.new_dir(), origin.raise);
+        // A restore takes time, in which the clock passes all revisions of the one before it.
+        self.wait(1, false);
+        let disk = Disk::restore(&snapshot, self.new_dir(), catalog.highest_revision(), self.now);
         origin.write(&disk.dir).expect("writes");
         let begin = disk.reader.revision();
-        let seen = self.highest_seen(&catalog).max(self.unsaved);
+        let seen =
+            self.highest_seen(&catalog).max(if self.has_wrong_clock { 0 } else { self.unsaved });
         assert!(
             begin > seen,
             "clients have seen {seen}, and a restore begins at {begin}: {:#?}",

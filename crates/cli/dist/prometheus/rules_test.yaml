@@ -110,6 +110,20 @@ tests:
             exp_annotations:
               summary: The changes of etcd were saved 20m 0s ago for the last time.
               description: Later moments cannot be restored. The log of the leader says why it cannot save them.
+  - name: All members lose their repository.
+    interval: 1m
+    input_series:
+      - { series: 'kelson_backups_expected{job="etcd", instance="m1"}', values: 1x40 }
+      - { series: 'kelson_backup_interval_seconds{job="etcd", instance="m1"}', values: 3600x15 stale }
+    alert_rule_test:
+      - { eval_time: 14m, alertname: etcdBackupsStopped, exp_alerts: [] }
+      - eval_time: 30m
+        alertname: etcdBackupsStopped
+        exp_alerts:
+          - exp_labels: { severity: critical, job: etcd }
+            exp_annotations:
+              summary: etcd has made backups before, but no member has --backup-to any more.
+              description: Give the members that flag again. If no backups are wanted, run kelson backup off.
   - name: A member gives its rollback window up.
     interval: 1m
     input_series:

@@ -5,6 +5,7 @@ use kelson_backup::{BackupName, UtcTime};
 use kelson_config::parse_long_duration;
 
 use crate::ctl::args::connection_flags;
+use crate::member_config;
 use crate::tools::args::restore_flags;
 
 const ABOUT: &str = "\
@@ -17,8 +18,11 @@ const RESTORE: &str = "\
 Makes the data directory of one member of a new cluster from the last saved change, or from an earlier
 recovery point.
 
-It prints the commands for the other members, and the one that starts this member. The revisions of the
-new cluster are so much higher that no client sees one twice.";
+Restore each member to the same recovery point. Before the new cluster serves, it raises its revision so
+much that no client sees one twice.
+
+Example, on each machine:
+  $ kelson backup restore --member-config /etc/default/etcd --replace --before-delete shop/ --prefix";
 
 const KEYS_EXAMPLES: &str = "\
 An object of Kubernetes comes back as with `kelson undo`, which also takes its name.
@@ -52,29 +56,27 @@ pub(super) fn command() -> Command {
                 .requires("before-delete")
                 .help("--before-delete is about all keys that begin with KEY"),
         )
+        .arg(switch("dry-run", "check that the recovery point can be restored, in $TMPDIR, and change nothing"))
         .arg(
-            // Only the printed commands have it: leases and users also change between two revisions.
-            Arg::new("to-entry")
-                .long("to-entry")
-                .value_parser(value_parser!(u64))
-                .requires("to-revision")
-                .hide(true),
-        )
-        .arg(
-            Arg::new("sha256")
-                .long("sha256")
-                .value_name("DIGEST")
-                .help("fail unless the state is the same as on another member"),
+            Arg::new("replace")
+                .long("replace")
+                .value_name("NAME")
+                .num_args(0..=1)
+                .require_equals(true)
+                .default_missing_value("")
+                .overrides_with("replace")
+                .value_parser(|name: &str| if name.contains('/') { Err("expected a name without a slash") } else { Ok(name.to_owned()) })
+                .help("move the member that is in the data directory to before-restore-NAME there [default: the time]"),
         )
         .mut_arg("bump-revision", |arg| {
-            arg.hide_default_value(true)
-                .help("raise the revision by this much [default: a multiple of 1000000000]")
+            arg.hide_default_value(true).help("raise the revision by exactly this much, instead of by the clock")
         })
         .mut_arg("mark-compacted", |arg| arg.hide(true));
     Command::new("kelson backup")
         .about(ABOUT)
         .subcommand_required(true)
         .arg_required_else_help(true)
+        .arg(member_config::flag().global(true))
         .subcommand(
             from(Command::new("list").about("Lists the backups, the oldest first."))
                 .arg(write_out()),
@@ -89,6 +91,11 @@ pub(super) fn command() -> Command {
                     "lower-protection",
                     "let the members' flags weaken the encryption, retention or change log that the repository has noted",
                 ))
+                .args(connection_flags()),
+        )
+        .subcommand(
+            Command::new("off")
+                .about("Confirms that a cluster whose members have no --backup-to any more wants no backups.")
                 .args(connection_flags()),
         )
         .subcommand(prune())
@@ -201,7 +208,7 @@ fn work_dir() -> Arg {
 }
 
 /// Flags for a bucket and for encrypted backups, as the server has them.
-pub(super) const REPOSITORY_FLAGS: [(&str, &str, &str); 4] = [
+const REPOSITORY_FLAGS: [(&str, &str, &str); 4] = [
     ("backup-s3-endpoint", "URL", "the store with the bucket, if it is not AWS"),
     ("backup-s3-region", "REGION", "the region of the bucket"),
     ("backup-s3-ca-file", "FILE", "CAs that may sign the store's certificate"),
@@ -238,14 +245,13 @@ pub(crate) fn from(command: Command) -> Command {
 }
 
 /// Reads a time, or an age such as `10m`.
-pub(crate) fn time(text: &str) -> Result<UtcTime, &'static str> {
+pub(crate) fn time(text: &str) -> Result<UtcTime, String> {
     let by_age = || {
         let age = parse_long_duration(text).ok()?;
         UtcTime::from_seconds(UtcTime::now().seconds().checked_sub(age.as_secs())?)
     };
-    UtcTime::parse(text).or_else(by_age).ok_or(
-        "expected a time such as 2026-12-24T18:30:05Z or 2026-12-24T19:30:05+01:00, or an age such as 10m",
-    )
+    let expected = "expected a time such as 2026-12-24T18:30:05Z or 2026-12-24T19:30:05+01:00, or an age such as 10m";
+    UtcTime::parse_given(text).unwrap_or_else(|| by_age().ok_or(expected.to_owned()))
 }
 
 /// Adds the flags that choose a recovery point between two backups.
@@ -256,20 +262,20 @@ fn recovery_point(command: Command) -> Command {
                 .long("to-time")
                 .value_name("TIME")
                 .value_parser(time)
-                .help("the state at this time in UTC, or so long ago, such as 10m"),
+                .help("the state at this time, or so long ago, such as 10m"),
         )
         .arg(
             Arg::new("to-revision")
                 .long("to-revision")
                 .value_name("N")
                 .value_parser(value_parser!(i64))
-                .help("the state at exactly this revision"),
+                .help("the state at this revision, with the changes of users and leases up to the next one"),
         )
         .arg(
             Arg::new("before-delete")
                 .long("before-delete")
                 .value_name("KEY")
-                .help("the state before the last deletion of this key began"),
+                .help("the state before this key was deleted; fails with a list if there are several deletions"),
         )
         .arg(
             switch("latest", "the last saved change, which `restore` takes by default")

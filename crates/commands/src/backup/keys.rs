@@ -217,6 +217,6 @@ pub(crate) fn open(
     let scratch = scratch(work_dir)?;
     // The backup is decompressed, and then copied with the later changes.
     Room::new(work_dir).check(2 * plan.point.base.snapshot_size).map_err(lacks_room)?;
-    let (path, _) = point::write(plan, scratch.path())?;
+    let (path, _) = point::write(plan, scratch.path(), Some(Room::new(work_dir)))?;
     History::of_plan(repository, plan, &path)
 }

@@ -1,9 +1,9 @@
-//! `kelson backup`: the commands for the backups that a cluster makes by itself. Only `prune` removes from their
-//! directory or bucket, and `restore` leaves a note there.
+//! `kelson backup`: the commands for the backups that a cluster makes by itself. Only `prune` changes their
+//! directory or bucket.
 //!
 //! `args` defines the flags. `list` shows what a repository has, and `verify` checks it. `point` chooses the recovery
 //! point, and `restore` makes a member of it. `keys` writes some of its keys into a running cluster. `now` asks
-//! the cluster for a backup.
+//! the cluster for a backup, or ends its backups.
 
 mod args;
 mod keys;
@@ -25,8 +25,11 @@ use kelson_config::FlagValue as _;
 use tokio::runtime::Runtime;
 
 use crate::interrupt::Scratch;
-use crate::tools::{out, report_io};
-pub(crate) use args::{controllers_stopped, origin as origin_flags, time as parse_time, yes};
+use crate::member_config;
+use crate::tools::out;
+pub(crate) use args::{
+    controllers_stopped, from as repository_flags, origin as origin_flags, time as parse_time, yes,
+};
 pub(crate) use keys::{open as open_point, repeated_flags, wait_until_saved};
 pub(crate) use point::age;
 
@@ -46,9 +49,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
     // Only a bucket needs it.
     let runtime = Runtime::new().map_err(|error| format!("cannot start the runtime: {error}"));
     let done = runtime.and_then(|runtime| match matches.subcommand() {
-        Some(("verify", matches)) => {
-            report_io(|| verify::verify(&repository(matches, &runtime)?, matches))
-        }
+        Some(("verify", matches)) => verify::verify(&repository(matches, &runtime)?, matches),
         Some(("restore", matches)) => restore::restore(&repository(matches, &runtime)?, matches),
         Some(("restore-keys", matches)) => {
             keys::restore(&repository(matches, &runtime)?, matches, &runtime)
@@ -56,6 +57,9 @@ pub fn run(arguments: &[String]) -> ExitCode {
         }
         Some(("now", matches)) => {
             runtime.block_on(now::now(matches)).map_err(|failure| failure.text)
+        }
+        Some(("off", matches)) => {
+            runtime.block_on(now::off(matches)).map_err(|failure| failure.text)
         }
         Some(("prune", matches)) => prune(&repository(matches, &runtime)?, matches),
         Some((_, matches)) => list::list(&repository(matches, &runtime)?, wants_json(matches)),
@@ -73,12 +77,16 @@ pub fn run(arguments: &[String]) -> ExitCode {
     }
 }
 
-/// The value of a flag about the repository. Without `--from`, the members' variables stand in for all of them: the
+/// The value of a flag about the repository. Without `--from`, the member's settings stand in for all of them: the
 /// name of a bucket means another one without its endpoint.
 pub(crate) fn setting(matches: &ArgMatches, flag: &str) -> Option<String> {
     let name = if flag == "from" { "backup-to" } else { flag };
     let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
-    let inherited = || std::env::var(variable).ok().filter(|_| !matches.contains_id("from"));
+    let of_member = || match member_config::of(matches) {
+        Some(file) => file.get(name).map(str::to_owned),
+        None => std::env::var(variable).ok(),
+    };
+    let inherited = || of_member().filter(|_| !matches.contains_id("from"));
     let is_given = matches.value_source(flag) == Some(ValueSource::CommandLine);
     let given = matches.get_raw(flag).filter(|_| is_given).and_then(Iterator::last);
     given
@@ -89,7 +97,7 @@ pub(crate) fn setting(matches: &ArgMatches, flag: &str) -> Option<String> {
 
 fn repository(matches: &ArgMatches, runtime: &Runtime) -> Result<Repository, String> {
     let from =
-        setting(matches, "from").ok_or("name the repository with --from, or set ETCD_BACKUP_TO")?;
+        setting(matches, "from").ok_or("name the repository with --from, or set ETCD_BACKUP_TO, also in the file of --member-config")?;
     open_repository(&from, matches, runtime)
 }
 
@@ -100,6 +108,12 @@ pub(crate) fn open_repository(
 ) -> Result<Repository, String> {
     let text = |flag: &str| setting(matches, flag).unwrap_or_default();
     let cloud = setting(matches, args::CLOUD_CREDENTIALS).map_or(Ok(false), |it| bool::parse(&it));
+    let mut variables =
+        member_config::of(matches).map(|file| file.variables.clone()).unwrap_or_default();
+    if variables.contains_key("AWS_ACCESS_KEY_ID") {
+        // A token in the operator's environment belongs to another key.
+        variables.entry("AWS_SESSION_TOKEN".to_owned()).or_default();
+    }
     let settings = BucketSettings {
         endpoint: text("backup-s3-endpoint"),
         region: text("backup-s3-region"),
@@ -107,6 +121,7 @@ pub(crate) fn open_repository(
         cloud_credentials: cloud
             .map_err(|error| format!("--{}: {error}", args::CLOUD_CREDENTIALS))?,
         is_patient: true,
+        variables,
     };
     let repository = Repository::open(from, &settings, &text("backup-key-file"), runtime.handle());
     repository.map_err(|error| error.to_string())

@@ -1,13 +1,15 @@
-//! `kelson backup now`: finds the member that makes the backups, and asks it for one.
+//! `kelson backup now`: finds the member that makes the backups, and asks it for one. `kelson backup off` tells
+//! the cluster that it needs none any more.
 
 use clap::ArgMatches;
 use kelson_api::etcdserverpb::MemberListRequest;
-use kelson_api::peer::{BackupReply, BackupRequest};
+use kelson_api::peer::{BackupOffRequest, BackupReply, BackupRequest};
 use kelson_client::CallError;
 use tonic::Code;
 
 use crate::ctl::Failure;
 use crate::ctl::settings::Settings;
+use crate::tools::progress::{Progress, Unit};
 
 pub(super) async fn now(matches: &ArgMatches) -> Result<String, Failure> {
     let settings = Settings::read(matches).await?;
@@ -48,5 +50,20 @@ async fn ask(
         .call(MemberListRequest::default())
         .await
         .map_err(Failure::error)?;
-    Ok(client.until(None).call(request).await)
+    let mut progress = Progress::new("making and verifying a backup", Unit::Bytes);
+    Ok(progress.during(client.until(None).call(request)).await)
+}
+
+pub(super) async fn off(matches: &ArgMatches) -> Result<String, Failure> {
+    let settings = Settings::read(matches).await?;
+    let client = settings.client(settings.deadline()).await?;
+    match client.call(BackupOffRequest {}).await {
+        Ok(_) => {
+            Ok("backups are off: `kelson doctor` and the alerts no longer expect any\n".to_owned())
+        }
+        Err(CallError::Status(status)) => {
+            Err(Failure::error(format!("the member refuses: {}", status.message())))
+        }
+        Err(error) => Err(error.into()),
+    }
 }

@@ -7,7 +7,8 @@ use serde::Serialize;
 
 use super::point::age;
 use super::{catalog, scratch, target, wants_json, work_dir};
-use crate::tools::out;
+use crate::tools::progress::{Progress, Unit};
+use crate::tools::{out, report_io};
 
 /// What was found out before the first error. Its fields are those of `-w json`.
 #[derive(Default, Serialize)]
@@ -74,11 +75,18 @@ fn check(
         timeline: backup.history.clone(),
     });
     let scratch = scratch(&work_dir(repository, matches))?;
+    let mut progress = Progress::new("checking the backup", Unit::Bytes);
+    let mut done = 0;
     let verified =
-        kelson_backup::verify(repository, record, &scratch.path().join("backup"), &mut |_| Ok(()));
+        kelson_backup::verify(repository, record, &scratch.path().join("backup"), &mut |bytes| {
+            done += bytes;
+            progress.set(done, 0);
+            Ok(())
+        });
+    drop(progress);
     verified.map_err(|error| error.to_string())?;
     let own = || catalog.backups_of(&backup.history).map(|backup| &backup.found);
-    let ends = RecoveryPoints::of(repository, &catalog, own()).verify();
+    let ends = report_io(|| RecoveryPoints::of(repository, &catalog, own()).verify());
     let ends = ends.map_err(|error| {
         format!("{path} can be restored, but not to every recovery point: {error}")
     })?;

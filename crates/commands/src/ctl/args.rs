@@ -9,6 +9,7 @@ use clap::{Arg, ArgAction, Command, value_parser};
 use kelson_config::{FlagValue as _, parse_duration};
 
 use super::go;
+use crate::member_config;
 
 /// A command with its usage, as in `put [options] <key> <value>`, and example lines.
 pub(super) fn command(
@@ -122,13 +123,14 @@ pub fn global_flags() -> Vec<Arg> {
         switch("insecure-discovery", "accept endpoints without TLS from SRV records")
             .default_value("true"),
         switch("debug", "print all settings first"),
+        member_config::flag(),
     ];
     flags.into_iter().map(|flag| flag.global(true)).collect()
 }
 
 /// The same flags for a command that etcdctl does not have. Its help shows those for the connection.
 pub(crate) fn connection_flags() -> impl Iterator<Item = Arg> {
-    const SHOWN: [&str; 5] = ["endpoints", "user", "cacert", "cert", "key"];
+    const SHOWN: [&str; 6] = ["endpoints", "user", "cacert", "cert", "key", member_config::FLAG];
     global_flags().into_iter().map(|flag| {
         let is_shown = SHOWN.contains(&flag.get_id().as_str());
         flag.hide(!is_shown)

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::print::{Format, Printer};
 use super::{BAD_ARGUMENTS, BAD_CONNECTION, BAD_FEATURE, Failure, FailureKind, args, go, password};
+use crate::member_config;
 
 /// Largest request if no flag sets it. Source: etcd's Go client.
 const SEND_MAX: usize = 2 << 20;
@@ -43,7 +44,8 @@ impl Settings {
     /// # Errors
     /// A value is not usable, or both a flag and its variable are set.
     pub async fn read(matches: &ArgMatches) -> Result<Settings, Failure> {
-        let source = Source { matches, variables: variables(matches)? };
+        let mut source = Source { matches, variables: variables(matches)? };
+        source.add_member_config();
         if source.value("debug")? {
             source.show_all();
         }
@@ -253,7 +255,7 @@ async fn discover(
 /// The flags and their environment variables.
 struct Source<'a> {
     matches: &'a ArgMatches,
-    /// Name of the flag and value of its variable.
+    /// Name of the flag, and the value from its variable or from `--member-config`.
     variables: Vec<(String, String)>,
 }
 
@@ -261,6 +263,31 @@ impl Source<'_> {
     fn variable(&self, name: &str) -> Option<&str> {
         let found = self.variables.iter().find(|(known, _)| *known == name);
         found.map(|(_, value)| value.as_str())
+    }
+
+    /// Connects to the member of `--member-config`, with its own certificate, unless the user has chosen others.
+    fn add_member_config(&mut self) {
+        let Some(file) = member_config::of(self.matches) else { return };
+        // Some commands take exactly one endpoint.
+        let first = |list: &str| list.split(',').next().unwrap_or_default().to_owned();
+        let value = |setting: &str| {
+            file.get(setting)
+                .map(|text| if setting.ends_with("-urls") { first(text) } else { text.to_owned() })
+        };
+        // Each group of flags is taken together, or not at all.
+        let groups: [&[(&str, &str)]; 3] = [
+            &[("endpoints", "advertise-client-urls")],
+            &[("cacert", "trusted-ca-file")],
+            &[("cert", "cert-file"), ("key", "key-file")],
+        ];
+        for group in groups {
+            if group.iter().all(|(flag, _)| !self.is_set(flag)) {
+                let values = group
+                    .iter()
+                    .filter_map(|(flag, setting)| Some((flag.to_string(), value(setting)?)));
+                self.variables.extend(values);
+            }
+        }
     }
 
     fn is_set(&self, name: &str) -> bool {
@@ -303,8 +330,7 @@ impl Source<'_> {
     }
 
     fn show_all(&self) {
-        for flag in args::global_flags() {
-            let name = flag.get_id().as_str();
+        for name in &flags_with_variables() {
             let texts = self.matches.get_raw(name).into_iter().flatten();
             let texts: Vec<_> = texts.map(|text| text.to_string_lossy()).collect();
             let shown = self.variable(name).map_or_else(|| texts.join(","), str::to_owned);
@@ -313,14 +339,19 @@ impl Source<'_> {
     }
 }
 
+/// The common flags that etcdctl has, too.
+fn flags_with_variables() -> Vec<String> {
+    let names = args::global_flags().into_iter().map(|flag| flag.get_id().to_string());
+    names.filter(|name| name != member_config::FLAG).collect()
+}
+
 fn variable_of(flag: &str) -> String {
     format!("ETCDCTL_{}", flag.replace('-', "_").to_uppercase())
 }
 
 /// Reads the variables of all flags, and warns about those that belong to none.
 fn variables(matches: &ArgMatches) -> Result<Vec<(String, String)>, Failure> {
-    let mut names: Vec<String> =
-        args::global_flags().iter().map(|flag| flag.get_id().to_string()).collect();
+    let mut names = flags_with_variables();
     // Only two commands have this flag, but it has a variable, too.
     names.push("cluster".to_owned());
     let mut variables = Vec::new();

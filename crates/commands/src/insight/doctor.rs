@@ -16,9 +16,14 @@ use crate::tools::{out, report_io};
 pub(super) const NO_REPORT: &str = "no-report";
 
 pub(super) async fn doctor(matches: &ArgMatches) -> Result<(), Failure> {
-    let Report { findings, is_restricted, .. } = examine(matches, false).await?;
-    out(&if wants_json(matches) { print::json(&findings) } else { print::findings(&findings) });
-    if is_restricted {
+    let report = examine(matches, false).await?;
+    let Report { findings, is_restricted, .. } = &report;
+    out(&if wants_json(matches) { print::json(findings) } else { print::findings(findings) });
+    // More keys are a finding.
+    if report.backup_keys() == 1 && !wants_json(matches) {
+        out("1 key can decrypt new backups.\n");
+    }
+    if *is_restricted {
         eprint!("{}", print::RESTRICTED);
     }
     if findings.iter().all(|finding| finding.is_remark) { Ok(()) } else { Err(Failure::error("")) }

@@ -3,6 +3,7 @@
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::ctl::args::{global_flags, switch, text};
+use crate::{backup, member_config};
 
 const ABOUT: &str = "\
 Shows what stopped members hold, and brings back a cluster that has lost its quorum.
@@ -32,8 +33,16 @@ Example, on each of three machines:
 m3=https://10.1.0.3:2380";
 
 /// The common flags of the client that the help shows.
-const SHOWN: [&str; 7] =
-    ["write-out", "user", "password", "cacert", "cert", "key", "insecure-skip-tls-verify"];
+const SHOWN: [&str; 8] = [
+    member_config::FLAG,
+    "write-out",
+    "user",
+    "password",
+    "cacert",
+    "cert",
+    "key",
+    "insecure-skip-tls-verify",
+];
 
 pub(super) fn recover() -> Command {
     let clients = global_flags().into_iter().map(|flag| {
@@ -41,17 +50,18 @@ pub(super) fn recover() -> Command {
         let flag = flag.hide(!is_shown);
         if flag.get_id() == "write-out" { flag.help("simple or json") } else { flag }
     });
-    Command::new("kelson recover")
+    let data_dir = text("data-dir", "DIR", "data directory of a stopped member; may be repeated")
+        .action(ArgAction::Append);
+    backup::repository_flags(Command::new("kelson recover"))
         .about(ABOUT)
         .after_help(EXAMPLES)
         .disable_version_flag(true)
         .args_override_self(true)
         .arg_required_else_help(true)
-        .arg(
-            text("data-dir", "DIR", "data directory of a stopped member; may be repeated")
-                .required(true)
-                .action(ArgAction::Append),
-        )
+        .arg(match *member_config::VARIABLE {
+            Some(_) => data_dir,
+            None => data_dir.required_unless_present(member_config::FLAG),
+        })
         .arg(switch("survivor", "make this member the only one of its cluster; it keeps all keys"))
         .arg(
             text("rejoin", "URL", "add this member again to the cluster that serves clients there")
@@ -65,6 +75,7 @@ pub(super) fn recover() -> Command {
         .arg(text("bump-revision", "N", "with --survivor: raise the revision by N instead of past all that clients may have seen; 0 keeps it and the history")
 .value_parser(clap::value_parser!(u64).range(..1 << 60)).default_value(None).conflicts_with("rejoin"))
         .arg(switch("skip-damaged", "with --survivor: go on with what can be read of damaged files, and list what is lost").requires("survivor"))
+        .arg(switch("ignore-backups", "with --survivor: go on although the backups have, or may have, later writes").requires("survivor"))
         .arg(switch("dry-run", "say what would be done, and change nothing"))
         .arg(switch("yes", "do not ask"))
         .arg(text("peer-trusted-ca-file", "FILE", "CAs of the other members"))
@@ -97,7 +108,12 @@ pub(super) struct Flags<'a>(pub(super) &'a ArgMatches);
 
 impl Flags<'_> {
     pub(super) fn text(&self, flag: &str) -> String {
-        self.0.get_one::<String>(flag).cloned().unwrap_or_default()
+        let setting = if flag == "peer-urls" { "initial-advertise-peer-urls" } else { flag };
+        let given = || self.0.get_one::<String>(flag).map(String::as_str);
+        member_config::instead_of(self.0, flag, setting)
+            .or_else(given)
+            .unwrap_or_default()
+            .to_owned()
     }
 
     pub(super) fn texts(&self, flag: &str) -> Vec<String> {

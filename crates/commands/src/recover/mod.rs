@@ -1,9 +1,10 @@
 //! `kelson recover`, for a cluster that has lost its quorum: `inspect` reads the files of stopped members
-//! and asks the others whether they run, `survivor` lets one member go on alone, and `rejoin` adds
+//! and asks the others whether they run, `survivor` lets one member go on alone unless the `backups` have more, and `rejoin` adds
 //! the others again. A person decides which member goes on; nothing here does. `readdress` is for a
 //! cluster whose machines all got new addresses.
 
 mod args;
+mod backups;
 mod inspect;
 mod readdress;
 mod rejoin;
@@ -16,6 +17,7 @@ use std::process::ExitCode;
 use clap::Command;
 
 use crate::ctl::Failure;
+use crate::member_config::{self, Owner};
 use args::Flags;
 use inspect::Inspection;
 
@@ -65,7 +67,13 @@ fn recover(flags: Flags<'_>) -> Result<(), Failure> {
         "simple" | "table" => false,
         other => return Err(Failure::error(format!("--write-out={other}: it is simple or json"))),
     };
-    let dirs = flags.texts("data-dir");
+    let of_member = member_config::data_dir(flags.0).map_err(Failure::error)?;
+    let dirs = of_member.map_or_else(|| flags.texts("data-dir"), |dir| vec![dir.to_owned()]);
+    if let [dir] = &dirs[..]
+        && let Some(owner) = Owner::of(flags.0, Path::new(dir))
+    {
+        owner.impersonate().map_err(Failure::error)?;
+    }
     if flags.is_on("survivor") || flags.is_on("skip-damaged") || !flags.text("rejoin").is_empty() {
         let mut paths = dirs.iter().map(Path::new);
         paths.try_for_each(crate::tools::refuse_other_owner).map_err(Failure::error)?;

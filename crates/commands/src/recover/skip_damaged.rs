@@ -79,12 +79,13 @@ fn build(flags: Flags<'_>, dir: &Path, copy: &Path, runtime: &Runtime) -> Result
             removed.join(", ")
         );
     }
+    let floor = super::backups::check(flags, copy)?;
     if flags.is_on("dry-run") {
         return Ok(Built::DryRun);
     }
     if !flags.is_on("yes") {
         confirm()?;
     }
-    go_on_alone(flags, found)?;
+    go_on_alone(flags, found, floor)?;
     Ok(Built::Survivor(next_steps(found)))
 }

@@ -1,12 +1,12 @@
 //! `kelson recover --survivor`: makes a stopped member the only one of its cluster.
 
 use std::io::{BufRead, IsTerminal, Write};
-use std::num::NonZeroU64;
 use std::path::Path;
 
-use kelson_member::{PeerAnswer, bump_revision, make_survivor};
+use kelson_member::{PeerAnswer, Revisions, make_survivor, skip_revisions};
 
 use super::args::Flags;
+use super::backups;
 use super::inspect::{Found, Inspection, name};
 use crate::ctl::Failure;
 use crate::tools::progress::report_io;
@@ -18,15 +18,16 @@ pub(super) fn survivor(flags: Flags<'_>, inspection: &Inspection) -> Result<(), 
         return Err(Failure::error(refusal));
     }
     let data_dir = || kelson_etcd_files::open_member(Path::new(dir)).map_err(Failure::error);
+    let floor = backups::check(flags, Path::new(dir))?;
     if found.survey.is_alone() {
         if !flags.is_on("dry-run") && data_dir()?.is_recovering().map_err(Failure::error)? {
-            go_on_alone(flags, found)?;
+            go_on_alone(flags, found, floor)?;
             eprintln!("The interrupted recovery is done. {}", next_steps(found));
             return Ok(());
         }
         // These files may be a copy from before others joined, which must stay out.
         if flags.is_on("yes") && !flags.is_on("dry-run") {
-            go_on_alone(flags, found)?;
+            go_on_alone(flags, found, floor)?;
             eprintln!(
                 "Members that these files do not know can no longer join with their old data."
             );
@@ -58,14 +59,19 @@ pub(super) fn survivor(flags: Flags<'_>, inspection: &Inspection) -> Result<(), 
     if !flags.is_on("yes") {
         confirm()?;
     }
-    go_on_alone(flags, found)?;
+    go_on_alone(flags, found, floor)?;
     eprintln!("Done. {}", next_steps(found));
     Ok(())
 }
 
-pub(super) fn go_on_alone(flags: Flags<'_>, found: &Found) -> Result<(), Failure> {
+/// `floor` is the highest revision that the backups know.
+pub(super) fn go_on_alone(flags: Flags<'_>, found: &Found, floor: i64) -> Result<(), Failure> {
     let dir = Path::new(&found.dir);
-    let bump = flags.0.get_one::<u64>("bump-revision").copied();
+    let revisions = match flags.0.get_one::<u64>("bump-revision") {
+        None => Revisions::RaiseAbove(floor),
+        Some(0) => Revisions::Keep,
+        Some(by) => Revisions::Bump(*by),
+    };
     let set_recovering = |is_on| {
         kelson_etcd_files::open_member(dir)
             .and_then(|it| it.set_recovering(is_on))
@@ -74,12 +80,11 @@ pub(super) fn go_on_alone(flags: Flags<'_>, found: &Found) -> Result<(), Failure
     set_recovering(true)?;
     let own = found.survey.own().cloned().unwrap_or_default();
     report_io(|| make_survivor(dir, &own.name, &own.peer_ur_ls)).map_err(Failure::error)?;
-    if bump != Some(0) {
-        let bumped = report_io(|| bump_revision(dir, bump.and_then(NonZeroU64::new)));
-        let revision =
-            bumped.map_err(|error| Failure::error(format!("{error}: run this again")))?;
+    report_io(|| skip_revisions(dir, revisions))
+        .map_err(|error| Failure::error(format!("{error}: run this again")))?;
+    if revisions != Revisions::Keep {
         eprintln!(
-            "Its revision is now {revision}. Earlier ones are compacted, so watchers list again."
+            "It serves with a higher revision. Earlier ones are compacted, so watchers list again."
         );
     }
     set_recovering(false)?;

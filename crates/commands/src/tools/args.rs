@@ -193,7 +193,7 @@ fn snapshot() -> Command {
         .about("Inspects and restores snapshot files.")
         .subcommand_required(true)
         .arg_required_else_help(true)
-        .subcommand(restore_flags(restore))
+        .subcommand(restore_flags(restore).arg(crate::member_config::flag()))
         .subcommand(status)
 }
 

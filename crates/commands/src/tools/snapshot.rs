@@ -1,7 +1,7 @@
 //! The commands `snapshot status`, `snapshot restore` and `export`. They turn flags into requests
 //! to the raft and storage crates and print the results.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -9,23 +9,23 @@ use std::path::{Path, PathBuf};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use kelson_api::etcdserverpb::Member;
-use kelson_backup::REVISION_BUMP;
 use kelson_config::{Config, FlagValue as _, Url, parse_members};
 use kelson_etcd_files::{
     Database, DigestCheck, EXPORT_PART_DIR, EtcdFileError, EtcdVersion, OutsideLog, QuotaRule,
     check_digest,
 };
-use kelson_member::{Restore, RestoreError};
+use kelson_member::{Restore, RestoreError, Revisions};
 use kelson_migration::{Export, HandBack};
 use kelson_report::text::quoted;
-use kelson_storage::Imported;
 use kelson_storage::offline::StoppedMember;
+use kelson_storage::{Identity, Imported};
 use serde_json::Value;
 
 use super::args::quota_rule;
 use super::print::{self, ResultColumn};
 use super::{ToolError, offline};
 use crate::interrupt::{Postponed, Unfinished};
+use crate::member_config::{self, Owner};
 
 /// Name of a member if no flag sets it.
 const DEFAULT_NAME: &str = "default";
@@ -84,18 +84,65 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
     };
     let is_chosen = flag("keep-revisions")
         || matches.value_source("bump-revision") == Some(ValueSource::CommandLine);
-    let survey = |database: &Database| Ok(!is_chosen && database.has_row(is_of_apiserver)?);
-    let raise = |_: &Path, needs_bump: bool| {
-        if !needs_bump {
-            return Ok(bump);
-        }
-        say(&format!(
-            "these are data of Kubernetes, whose informers would miss a return to old revisions: raising the revision \
-             by {REVISION_BUMP}, and compacting. --keep-revisions declines that"
-        ));
-        Ok(Some(REVISION_BUMP))
+    let survey = |database: &Database| {
+        Ok((!is_chosen && database.has_row(is_of_apiserver)?, database.metadata()?.members))
     };
-    carry_out(&request, |_| Ok(snapshot), survey, raise)
+    let decide = |_: &Path, (is_of_kubernetes, members): (bool, Vec<Member>)| {
+        check_peers(matches, &request, &members).map_err(RestoreError::Unpack)?;
+        if !is_of_kubernetes {
+            return Ok(bump.map_or(Revisions::Keep, Revisions::Bump));
+        }
+        say(
+            "these are data of Kubernetes, whose informers would miss a return to old revisions: the cluster raises \
+             its revision before it serves. --keep-revisions declines that",
+        );
+        Ok(Revisions::RaiseAbove(0))
+    };
+    let summary = carry_out(matches, &request, |_| Ok(snapshot), survey, decide)?;
+    // Scripts wait for `added member` and `restored snapshot`, the words of etcdutl.
+    for (name, urls) in &request.initial_cluster {
+        say(&format!("added member {name} at {}", urls.join(",")));
+    }
+    say(&summary);
+    Ok(())
+}
+
+/// The `initial-cluster` in a member's configuration may be outdated: kubeadm lists only the members that were there
+/// when this one joined. Each machine would then restore another cluster.
+pub(crate) fn check_peers(
+    matches: &ArgMatches,
+    request: &Restore,
+    former: &[Member],
+) -> Result<(), String> {
+    let is_from_file = member_config::of(matches).is_some()
+        && matches.value_source("initial-cluster") != Some(ValueSource::CommandLine);
+    let configured = member_list(request.initial_cluster.iter().map(|(name, urls)| (name, urls)));
+    let saved = member_list(
+        former.iter().filter(|it| !it.name.is_empty()).map(|it| (&it.name, &it.peer_ur_ls)),
+    );
+    let is_listed =
+        |member: &Member| request.initial_cluster.iter().any(|(name, _)| *name == member.name);
+    let is_missing = |member: &Member| !member.name.is_empty() && !is_listed(member);
+    if is_from_file
+        && former.iter().any(|it| it.name == request.name)
+        && former.iter().any(is_missing)
+    {
+        return Err(format!(
+            "the cluster had members that this member's configuration does not list. Give all members the same one of\n  \
+             --initial-cluster={} (as saved)\n  --initial-cluster={} (as configured)",
+            quoted(&saved),
+            quoted(&configured)
+        ));
+    }
+    Ok(())
+}
+
+/// Members with their peer URLs, as `--initial-cluster` takes them, sorted.
+pub(crate) fn member_list<'a>(
+    members: impl Iterator<Item = (&'a String, &'a Vec<String>)>,
+) -> String {
+    let urls = members.flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
+    Vec::from_iter(BTreeSet::from_iter(urls)).join(",")
 }
 
 /// Whether only kube-apiserver writes such a row. Other programs also have keys below `/registry/`.
@@ -125,24 +172,26 @@ fn refuse_backup(path: &Path) -> Result<(), ToolError> {
         _ => return Ok(()),
     };
     Err(ToolError::new(format!(
-        "{} is {kind} backup: use `kelson backup restore` or `kelson backup verify` with --from and its directory",
+        "{} is {kind} backup: use `kelson backup restore` or `kelson backup verify` with --from and its directory, \
+         or unpack the file first",
         path.display()
     )))
 }
 
-/// Restores a member from the snapshot that `decompress` makes in the directory that it gets.
-/// `request.snapshot` is only a name for the output.
+/// Restores a member from the snapshot that `decompress` makes in the directory that it gets, and returns a line about
+/// the result. `request.snapshot` is only a name for the output.
 pub(crate) fn carry_out<Findings>(
+    matches: &ArgMatches,
     request: &Restore,
     decompress: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
     survey: impl FnOnce(&Database) -> Result<Findings, EtcdFileError>,
-    raise: impl FnOnce(&Path, Findings) -> Result<Option<u64>, RestoreError>,
-) -> Result<(), ToolError> {
-    // Scripts wait for `added member` and `restored snapshot`, the words of etcdutl.
+    decide: impl FnOnce(&Path, Findings) -> Result<Revisions, RestoreError>,
+) -> Result<String, ToolError> {
     let snapshot = request.snapshot.display();
     let data_dir = request.data_dir.display();
     say(&format!("restoring snapshot {snapshot} into {data_dir}"));
-    let mut progress = offline::ImportProgress::default();
+    let owner = Owner::of(matches, &request.data_dir);
+    let mut progress = None;
     let mut unfinished = None;
     // The directory is doomed only once it is ours: another restore may be using it.
     let signals = Postponed::new().map_err(ToolError::new)?;
@@ -150,26 +199,29 @@ pub(crate) fn carry_out<Findings>(
         unfinished = Some(signals.doom(part));
         decompress(part)
     };
-    let done = kelson_member::restore(request, decompress, survey, raise, &mut |done| {
-        progress.report(done)
+    let restored = kelson_member::restore(request, decompress, survey, decide, &mut |done| {
+        progress.get_or_insert_with(offline::ImportProgress::default).report(done)
     });
-    drop((progress, unfinished));
-    let (identity, imported) = done.map_err(ToolError::new)?;
-    let Imported { rows, revision, compacted, leases, users, .. } = imported;
+    drop(progress);
+    let restored = restored.map_err(ToolError::new)?;
+    let Imported { rows, revision, compacted, leases, users, .. } = restored.imported;
+    let Identity { cluster_id, member_id } = restored.identity;
     let event = format!("{} is restored, and begins at revision {revision}", request.name);
-    kelson_report::events::leave(&request.data_dir, &event);
-    for (name, urls) in &request.initial_cluster {
-        say(&format!("added member {name} at {}", urls.join(",")));
-    }
-    say(&format!(
-        "restored snapshot to member {:x} of cluster {:x}: revision {revision}, compacted \
-         {compacted}, {rows} rows, {leases} leases, {users} users; start it with \
-         --data-dir={}",
-        identity.member_id,
-        identity.cluster_id,
+    kelson_report::events::leave(restored.draft(), &event);
+    let given = owner.map_or(Ok(()), |owner| owner.give(restored.draft()));
+    given.map_err(|error| {
+        ToolError::new(format!("cannot give the files to the owner of {data_dir}: {error}"))
+    })?;
+    // A signal would remove the directory while it moves.
+    let signals = Postponed::new().map_err(ToolError::new)?;
+    let placed = restored.place();
+    drop((signals, unfinished));
+    placed.map_err(ToolError::new)?;
+    Ok(format!(
+        "restored snapshot to member {member_id:x} of cluster {cluster_id:x}: revision {revision}, compacted \
+         {compacted}, {rows} rows, {leases} leases, {users} users; start it with --data-dir={}",
         quoted(&data_dir.to_string()),
-    ));
-    Ok(())
+    ))
 }
 
 /// `kelson export`: makes data directories of etcd from a stopped member.
@@ -403,18 +455,25 @@ pub(crate) fn warn_about_unused_flags(matches: &ArgMatches) {
 
 /// Reads the flags that describe the restored member and its new cluster.
 pub(crate) fn restore_options(matches: &ArgMatches) -> Result<Restore, ToolError> {
-    let text = |name: &str| matches.get_one::<String>(name).cloned().unwrap_or_default();
-    let initial_cluster = parse_members(&text("initial-cluster")).map_err(ToolError::new)?;
+    let text = |name: &str| {
+        let given = || matches.get_one::<String>(name).map(String::as_str);
+        member_config::instead_of(matches, name, name).or_else(given).unwrap_or_default().to_owned()
+    };
     let urls = text("initial-advertise-peer-urls");
+    let mut initial_cluster = parse_members(&text("initial-cluster")).map_err(ToolError::new)?;
     // Parse them by the same rules as `--initial-cluster`.
     let own = parse_members(
         &urls.split(',').map(|url| format!("own={url}")).collect::<Vec<_>>().join(","),
     );
     let own = own.map_err(ToolError::new)?.pop().map(|(_, urls)| urls).unwrap_or_default();
-    let name = match matches.get_one::<String>("name").filter(|name| !name.is_empty()) {
-        Some(name) => name.clone(),
-        None => inferred_name(&initial_cluster, &own),
-    };
+    let name = Some(text("name")).filter(|name| !name.is_empty());
+    let is_unlisted = matches.value_source("initial-cluster") != Some(ValueSource::CommandLine)
+        && member_config::of(matches).is_some_and(|file| file.get("initial-cluster").is_none());
+    if is_unlisted {
+        // As at the start of a member that has no list.
+        initial_cluster = vec![(name.clone().unwrap_or(DEFAULT_NAME.to_owned()), own.clone())];
+    }
+    let name = name.unwrap_or_else(|| inferred_name(&initial_cluster, &own));
     let config = Config {
         name: name.clone(),
         initial_advertise_peer_urls: Vec::<Url>::parse(&urls).map_err(ToolError::new)?,
@@ -423,10 +482,10 @@ pub(crate) fn restore_options(matches: &ArgMatches) -> Result<Restore, ToolError
     // Use the URLs of the member list. They may differ in text, for example by a resolved host
     // name.
     let advertise_peer_urls = config.own_peer_urls(&initial_cluster).map_err(ToolError::new)?;
-    let data_dir = match matches.get_one::<String>("data-dir").filter(|dir| !dir.is_empty()) {
-        Some(dir) => dir.clone(),
-        None => format!("{name}.etcd"),
-    };
+    let given =
+        matches.get_one::<String>("data-dir").map(String::as_str).filter(|dir| !dir.is_empty());
+    let data_dir = member_config::data_dir(matches).map_err(ToolError::new)?.or(given);
+    let data_dir = data_dir.map_or_else(|| format!("{name}.etcd"), str::to_owned);
     Ok(Restore {
         name,
         initial_cluster,

@@ -180,9 +180,6 @@ fn at_time(
             source.name()
         ));
     };
-    if time > UtcTime::now() {
-        return Err(format!("{time} is in the future"));
-    }
     let ends_now = chapter.is_newest && matches!(source, Source::Store(_));
     if time > end && !ends_now {
         return match source {

@@ -109,7 +109,7 @@ fn request_of(op: Op, note: &mut KelsonNote) -> Result<EtcdRequest, Error> {
         Op::RoleDelete(delete) => request.role_delete = Some(delete),
         Op::RoleGrantPermission(grant) => request.role_grant_permission = Some(grant),
         Op::RoleRevokePermission(revoke) => request.role_revoke_permission = Some(revoke),
-        Op::MembersChange(_) => return Err(Error::NotCapable),
+        Op::MembersChange(_) | Op::RaiseRevision(_) => return Err(Error::NotCapable),
     }
     Ok(request)
 }

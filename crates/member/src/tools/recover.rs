@@ -1,20 +1,16 @@
 //! `kelson recover`: lets one stopped member go on alone after its cluster has lost the quorum.
 
-use std::num::NonZeroU64;
 use std::path::Path;
 
 use kelson_raft::internals::{Entry, Payload, codec, raft_log_id, run_durably};
-use kelson_raft::{NodeConfig, OpenedFiles, StartError, epoch_of};
+use kelson_raft::{NodeConfig, OpenedFiles, StartError};
 use kelson_storage::log::{Log, LogOptions};
 use kelson_storage::offline::open_stopped;
-use kelson_storage::{Identity, LogId, OpenError};
+use kelson_storage::{Identity, LogId, OpenError, PendingRaise};
 
+use super::restore::Revisions;
 use crate::files::gather::Reading;
 use crate::files::open::open_files;
-
-/// More revisions than a member lags behind, and more than any cluster makes in a second.
-const BUMP: i64 = 1_000_000_000;
-const REVISIONS_PER_SECOND: u64 = 1_000_000;
 
 /// Makes the member in `data_dir` the only one of its cluster, as a start with
 /// `--force-new-cluster` does. `name` and `peer_urls` are its own. Blocks about as long as a
@@ -40,23 +36,17 @@ pub fn make_survivor(
     Ok(identity)
 }
 
-/// Raises the revision of a member that [`make_survivor`] has just left alone, and compacts the earlier
-/// ones, so that no client sees a revision twice. Without `by`, it also passes those of any earlier
-/// recovery of the same copy. Returns the new revision.
+/// Lets a member that [`make_survivor`] has just left alone skip revisions, so that no client sees one twice.
 ///
 /// # Errors
 /// As for a start of this member. The revision is unchanged.
-pub fn bump_revision(data_dir: &Path, by: Option<NonZeroU64>) -> Result<i64, StartError> {
+pub fn skip_revisions(data_dir: &Path, revisions: Revisions) -> Result<(), StartError> {
+    if revisions == Revisions::Keep {
+        return Ok(());
+    }
     let stopped = open_stopped(kelson_etcd_files::open_member(data_dir)?)?;
     let dir = &stopped.data_dir;
     let applied = stopped.reader.applied();
-    let by_time =
-        BUMP.saturating_add_unsigned(epoch_of(applied.term).saturating_mul(REVISIONS_PER_SECOND));
-    let revision = match by {
-        Some(by) => stopped.reader.revision().saturating_add_unsigned(by.get()),
-        None if by_time > stopped.reader.revision() => by_time,
-        None => stopped.reader.revision().saturating_add(by_time),
-    };
     let volume_bytes = kelson_storage::volume_bytes(data_dir);
     let log = Log::open(LogOptions {
         volume_bytes,
@@ -71,6 +61,15 @@ pub fn bump_revision(data_dir: &Path, by: Option<NonZeroU64>) -> Result<i64, Sta
         .and_then(|()| run_durably(|done| log.purge(applied, done)));
     log.shutdown();
     written?;
-    stopped.bump_revision(id, revision).map_err(OpenError::from)?;
-    Ok(revision)
+    match revisions {
+        Revisions::Keep => {}
+        Revisions::Bump(by) => {
+            let revision = stopped.reader.revision().saturating_add_unsigned(by);
+            stopped.bump_revision(id, revision).map_err(OpenError::from)?;
+        }
+        Revisions::RaiseAbove(floor) => {
+            PendingRaise { after: id.index, floor }.write(dir.member_dir())?
+        }
+    }
+    Ok(())
 }

@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use kelson_api::etcdserverpb::Member;
 use kelson_etcd_files::{
     Database, DigestCheck, EtcdFileError, ImportError, ImportPlan, ImportTarget, Release,
-    check_digest, import_restored,
+    check_digest, import_restored, is_etcd_dir,
 };
 use kelson_migration::{SeedError, seed};
 use kelson_raft::internals::{Vote, codec};
-use kelson_raft::{NodeConfig, StartError};
-use kelson_storage::{Identity, Imported, LogId, OpenError};
+use kelson_raft::{NodeConfig, StartError, first_term_after};
+use kelson_storage::{Identity, Imported, LogId, OpenError, PendingRaise};
 
-/// The term in which a restored member starts, as with etcd's tools.
+/// The term of the entries that a restore stands for, as with etcd's tools.
 const FIRST_TERM: u64 = 1;
 
 /// The snapshot to restore, and the member to create from it.
@@ -25,9 +25,6 @@ pub struct Restore {
     pub snapshot: PathBuf,
     /// Accept a file without a digest or with a wrong one.
     pub skip_hash_check: bool,
-    /// `--bump-revision`: increase the revision by this number and mark the older ones as
-    /// compacted.
-    pub bump_revision: Option<u64>,
     /// `--name`.
     pub name: String,
     /// `--initial-cluster`: name and peer URLs of each member.
@@ -38,6 +35,50 @@ pub struct Restore {
     pub advertise_peer_urls: Vec<String>,
     /// The directory to create.
     pub data_dir: PathBuf,
+    /// Where the member that is in `data_dir` goes. Without it, there must be none.
+    pub aside: Option<PathBuf>,
+    /// The last epoch of Raft's terms that the backup repository knows.
+    pub epoch: u64,
+}
+
+/// What becomes of the revisions of a snapshot. Unless they are kept, the Raft term rises, too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Revisions {
+    /// They stay as they are.
+    Keep,
+    /// The restore adds this number, and compacts the earlier ones.
+    Bump(u64),
+    /// They stay until the first start. The cluster then raises its revision, at least above this one.
+    RaiseAbove(i64),
+}
+
+/// A complete member that is not in its place yet. Dropping it removes it.
+pub struct Restored {
+    /// Its ids.
+    pub identity: Identity,
+    /// What its state has.
+    pub imported: Imported,
+    target: ImportTarget,
+    aside: Option<PathBuf>,
+}
+
+impl Restored {
+    /// Its data directory until [`Self::place`].
+    #[must_use]
+    pub fn draft(&self) -> &Path {
+        self.target.part_dir()
+    }
+
+    /// Makes it the member of the data directory. Blocks.
+    ///
+    /// # Errors
+    /// A directory cannot be renamed.
+    pub fn place(self) -> Result<(), RestoreError> {
+        match self.aside {
+            Some(aside) => Ok(self.target.replace(&aside)?),
+            None => Ok(self.target.finish()?),
+        }
+    }
 }
 
 /// Why nothing was restored. The target is unchanged.
@@ -79,8 +120,8 @@ pub enum RestoreError {
 }
 
 /// Restores one member. `decompress` gets a directory for its file, which is removed in the end, and returns the
-/// path of the snapshot. `survey` reads the snapshot beside the check of its digest. If that fits, `raise` gets the
-/// directory and the findings, and returns by how much the revision rises. `progress` is called at intervals with what
+/// path of the snapshot. `survey` reads the snapshot beside the check of its digest. If that fits, `decide` gets the
+/// directory and the findings, and decides on the revisions. `progress` is called at intervals with what
 /// is done so far. Blocks.
 ///
 /// # Errors
@@ -89,9 +130,9 @@ pub fn restore<Findings>(
     request: &Restore,
     decompress: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
     survey: impl FnOnce(&Database) -> Result<Findings, EtcdFileError>,
-    raise: impl FnOnce(&Path, Findings) -> Result<Option<u64>, RestoreError>,
+    decide: impl FnOnce(&Path, Findings) -> Result<Revisions, RestoreError>,
     progress: &mut dyn FnMut(Imported),
-) -> Result<(Identity, Imported), RestoreError> {
+) -> Result<Restored, RestoreError> {
     let config = NodeConfig {
         name: request.name.clone(),
         initial_cluster: request.initial_cluster.clone(),
@@ -106,7 +147,13 @@ pub fn restore<Findings>(
         (id, Member { id, name, peer_ur_ls, ..Member::default() })
     });
     let members: BTreeMap<_, _> = members.collect();
-    let target = ImportTarget::empty(&request.data_dir)?;
+    let target = ImportTarget::beside(&request.data_dir, request.aside.as_deref())?;
+    // An etcd holds no lock of Kelson's.
+    let of_etcd = is_etcd_dir(&request.data_dir)
+        .then(|| Database::open_locked(&request.data_dir.join("member/snap/db")));
+    if let Some(Err(in_use @ EtcdFileError::InUse { .. })) = of_etcd {
+        return Err(in_use.into());
+    }
     let snapshot = decompress(target.part_dir())?;
     let open = || -> Result<_, RestoreError> {
         let database = Database::open(&snapshot)?;
@@ -125,7 +172,7 @@ pub fn restore<Findings>(
     // A wrong digest explains any other error.
     checked.transpose()?;
     let (database, findings) = opened?;
-    let raise = raise(target.part_dir(), findings)?;
+    let revisions = decide(target.part_dir(), findings)?;
     let membership = seed::membership(&members)?;
     // One entry per member, as if each had been added by a log entry.
     let applied = LogId { term: FIRST_TERM, index: members.len() as u64 };
@@ -133,15 +180,20 @@ pub fn restore<Findings>(
         applied,
         membership: codec::encode_membership(&membership),
         members: members.into_values().collect(),
-        raise,
+        raise: if let Revisions::Bump(by) = revisions { Some(by) } else { None },
         ..ImportPlan::default()
     };
     let imported = import_restored(&database, target.dir()?, &plan, progress)?;
-    let vote = Vote::new(FIRST_TERM, identity.member_id);
+    if let Revisions::RaiseAbove(floor) = revisions {
+        PendingRaise { after: applied.index, floor }.write(target.dir()?.member_dir())?;
+    }
+    // Clients such as Patroni ignore a lower term. Raft lets the highest term of any member prevail.
+    let term =
+        if revisions == Revisions::Keep { FIRST_TERM } else { first_term_after(request.epoch) };
+    let vote = Vote::new(term, identity.member_id);
     seed::write(&target, identity, &vote, applied, applied, Vec::new())?;
     target.dir()?.write_placeholder()?;
-    target.finish()?;
-    Ok((identity, imported))
+    Ok(Restored { identity, imported, target, aside: request.aside.clone() })
 }
 
 fn check(snapshot: &Path) -> Result<(), RestoreError> {

@@ -1,7 +1,8 @@
 //! Turns commands into entries that members of etcd apply, too: one command per entry.
 
-use kelson_api::Error;
-use kelson_api::command::Command;
+use kelson_api::command::command::Op;
+use kelson_api::command::{Batch, Command};
+use kelson_api::{Error, Message};
 use kelson_etcd_files::{EtcdPayload, RaftEntry, RequestTranslator};
 use kelson_raft::internals::Commands;
 use kelson_storage::Reader;
@@ -13,6 +14,10 @@ use crate::entry::with_original;
 /// # Errors
 /// As [`RaftEntry::of`].
 pub(crate) fn entry_of(reader: &Reader, command: &Command) -> Result<Commands, Error> {
+    // After a restore, a member that has not started counts as an etcd. If it is one, it gets a snapshot instead.
+    if matches!(command.op, Some(Op::RaiseRevision(_))) {
+        return Ok(Commands(Batch { commands: vec![command.clone()] }.encode_to_vec().into()));
+    }
     let original = RaftEntry::of(reader, command)?;
     translated(RequestTranslator::default(), original).ok_or(Error::NotCapable)
 }

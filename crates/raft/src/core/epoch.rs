@@ -1,4 +1,4 @@
-//! The epochs of a cluster. A member that goes on alone begins a new one, whose terms lie far above all
+//! The epochs of a cluster. A restore, or a member that goes on alone, begins a new one, whose terms lie far above all
 //! earlier ones. So a term tells its epoch, and no entry of the new one can be taken for one of the old.
 //!
 //! The number of an epoch is the second in which it begins. One more than the last would not do: two
@@ -20,6 +20,12 @@ pub fn epoch_of(term: u64) -> u64 {
 
 /// The first term of an epoch that begins now, after that of `term`.
 pub(crate) fn next_epoch(term: u64) -> u64 {
+    first_term_after(epoch_of(term))
+}
+
+/// The first term of an epoch that begins now, after the epoch with this number.
+#[must_use]
+pub fn first_term_after(epoch: u64) -> u64 {
     let now = (SystemTime::UNIX_EPOCH + FIRST_SECOND).elapsed().unwrap_or_default();
-    now.as_secs().max(epoch_of(term) + 1).saturating_mul(TERMS_PER_EPOCH)
+    now.as_secs().max(epoch.saturating_add(1)).saturating_mul(TERMS_PER_EPOCH)
 }

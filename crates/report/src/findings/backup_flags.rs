@@ -7,6 +7,23 @@ use crate::model::Report;
 
 impl Findings {
     pub(super) fn backup_flags(&mut self, report: &Report) {
+        let backups = || report.states().filter_map(|(_, state)| state.backups.as_ref());
+        if backups().next().is_none() && report.states().any(|(_, state)| state.expects_backups) {
+            let title = "The cluster has stopped making backups".to_owned();
+            let evidence =
+                "It has made backups before, but no member that answers has --backup-to."
+                    .to_owned();
+            let fix = "Give all members --backup-to again; `kubeadm upgrade` drops settings that are not in its \
+                       configuration. If no backups are wanted, run `kelson backup off`.";
+            self.add("backups-ended", true, title, evidence, fix);
+        }
+        if let keys @ 2.. = report.backup_keys() {
+            let title = format!("{keys} keys can decrypt new backups");
+            let evidence = "Backups are encrypted for the first key in --backup-key-file, and for each public key in it.".to_owned();
+            let fix =
+                "If one of them is a former key, remove its line from that file on all members.";
+            self.add("backup-keys", false, title, evidence, fix);
+        }
         // By flag and value, the members that have it.
         let mut flags: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
         for (name, state) in report.states() {
@@ -28,8 +45,7 @@ impl Findings {
             let fix = "Give all members the same, and restart them one at a time.";
             return self.add("backup-flags", false, title, evidence, fix);
         }
-        let on_duty =
-            report.states().filter_map(|(_, state)| state.backups.as_ref()).filter(|it| it.on_duty);
+        let on_duty = backups().filter(|it| it.on_duty);
         for held in BTreeSet::from_iter(on_duty.filter_map(|it| it.held_retention.as_ref())) {
             let title = "More backups stay than the flags ask for".to_owned();
             let evidence = format!("The repository has noted a retention of {held}.");

@@ -3,6 +3,7 @@
 use kelson_backup::UtcTime;
 
 use super::Findings;
+use crate::majority::RESTORE_AGAIN;
 use crate::model::{Member, Report};
 use crate::tables::duration;
 
@@ -55,6 +56,35 @@ impl Findings {
             false => "Migration in progress: members run etcd and Kelson",
         };
         self.add("mixed", false, title.to_owned(), each.collect::<Vec<_>>().join("; ") + ".", &fix);
+    }
+
+    pub(super) fn restore(&mut self, report: &Report) {
+        for (name, state) in report.states().filter(|(_, state)| state.lacks_confirmation) {
+            let title = format!("{name} serves no client: no majority has confirmed its revision");
+            let evidence = format!(
+                "It has revision {}. The other members lag, are silent, or have other data.",
+                state.revision
+            );
+            self.add(
+                "unconfirmed",
+                true,
+                title,
+                evidence,
+                &format!("Start all members. If that does not help: {RESTORE_AGAIN}"),
+            );
+        }
+        let is_mixed =
+            self.0.iter().any(|finding| ["mixed", "versions"].contains(&&finding.code[..]));
+        if let Some(revision) =
+            report.states().find_map(|(_, state)| state.not_raised).filter(|_| is_mixed)
+        {
+            let title = "The restore has not raised the revision".to_owned();
+            let evidence = format!(
+                "A member ran etcd or an earlier Kelson, so the cluster went on at revision {revision}."
+            );
+            let fix = "Restart each client that has run since before the restore, such as kube-apiserver: it may have seen these revisions.";
+            self.add("not-raised", false, title, evidence, fix);
+        }
     }
 
     pub(super) fn rollback(&mut self, report: &Report) {

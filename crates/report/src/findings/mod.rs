@@ -24,6 +24,7 @@ const DAY: i64 = 86_400;
 const REMARKS: &[&str] = &[
     "audit",
     "backup-gap",
+    "backup-keys",
     "backup-retention",
     "certificate",
     "clock",
@@ -33,6 +34,7 @@ const REMARKS: &[&str] = &[
     "list-loop",
     "membership",
     "mixed",
+    "not-raised",
     "rollback",
     "rollback-given-up",
     "stalled-watcher",
@@ -67,6 +69,7 @@ pub fn find(report: &Report) -> Vec<Finding> {
         found.lists(report, name, &state.load);
         found.streams(name, &state.load);
     }
+    found.restore(report);
     // No leader has replaced the one that these findings tell of.
     if found.0.iter().any(|finding| finding.code == "no-leader") {
         found.0.retain(|finding| finding.code != "failover");

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, SetOnce};
 
 use super::backup_health::{BackupAbility, BackupHealth};
 use super::binaries::Binaries;
@@ -31,6 +31,12 @@ pub(crate) struct Probes {
     pub(crate) unexpected_call: Notify,
     /// This member has published itself since its start. It tells that to those who ask.
     pub(crate) has_published: AtomicBool,
+    /// It was restored, and the cluster has yet to raise the revision. It tells that, too.
+    pub(crate) awaits_raise: AtomicBool,
+    /// It has waited for long that a majority confirms its revision.
+    pub(crate) lacks_confirmation: AtomicBool,
+    /// Set once its revision is confirmed, and raised if it was restored. No backup may come before that.
+    pub(crate) has_checked_data: SetOnce<()>,
     pub(crate) leader_quality: Mutex<LeaderQuality>,
     pub(crate) own_backups: Arc<BackupHealth>,
     pub(crate) binaries: Binaries,

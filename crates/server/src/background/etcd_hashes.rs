@@ -144,7 +144,7 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
         doubts.clone()
     };
     let since = app.reader.chain_since() as i64;
-    let is_new = since != 0 && !is_confirmed(app, since).await;
+    let is_new = is_unconfirmed(app).await;
     if members.is_empty()
         || (!members.iter().any(|id| app.node.runs_etcd(*id)) && before.is_empty() && !is_new)
     {
@@ -230,10 +230,15 @@ fn named(app: &App, ids: &[u64]) -> String {
     each.collect::<Vec<_>>().join(", ")
 }
 
-async fn is_confirmed(app: &App, since: i64) -> bool {
+/// Whether the keys come from a file, and no majority has confirmed them yet.
+pub(crate) async fn is_unconfirmed(app: &App) -> bool {
+    let since = app.reader.chain_since() as i64;
+    if since == 0 {
+        return false;
+    }
     let reader = app.reader.clone();
     let noted = tokio::task::spawn_blocking(move || Note::Compared.read(&reader)).await;
-    matches!(noted, Ok(Ok(Some(index))) if index == since)
+    !matches!(noted, Ok(Ok(Some(index))) if index == since)
 }
 
 async fn confirm(app: &App, since: i64) {

@@ -12,6 +12,7 @@ use kelson_storage::HashKv;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response};
 
+use super::revisions::has_same_revision;
 use crate::app::App;
 
 /// Header of a request for the hash that an etcd would have, and of the answer if it has that hash.
@@ -77,9 +78,16 @@ pub(super) fn others(app: &App) -> Vec<u64> {
 
 /// The hash of a member, if it can be compared with this member's.
 async fn comparable(app: &App, member: u64, ours: HashKv, as_etcd: bool) -> Option<u32> {
-    let answer = peer_hash(app, member, ours.hash_revision, as_etcd).await?;
-    let theirs = answer.get_ref();
-    (theirs.compact_revision == ours.compact_revision).then_some(theirs.hash)
+    let answer =
+        peer_hash(app, member, ours.hash_revision, as_etcd).await.map(Response::into_inner);
+    match answer.filter(|theirs| theirs.compact_revision == ours.compact_revision) {
+        Some(theirs) => Some(theirs.hash),
+        // An etcd with other revisions never has a hash to compare, and does not check them itself.
+        None if app.node.runs_etcd(member) => {
+            (has_same_revision(app, member).await == Some(false)).then_some(!ours.hash)
+        }
+        None => None,
+    }
 }
 
 /// The hash of this member's key space.

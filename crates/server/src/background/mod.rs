@@ -14,6 +14,8 @@ pub(crate) mod leadership;
 pub(crate) mod peer_reads;
 pub(crate) mod probe;
 mod proxies;
+pub(crate) mod raise;
+pub(crate) mod revisions;
 pub(crate) mod rollback;
 mod space;
 pub(crate) mod version;

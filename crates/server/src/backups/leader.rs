@@ -9,8 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kelson_api::command::command::Op;
+use kelson_api::etcdserverpb::LeaseCheckpointRequest;
 use kelson_backup::changes::{CurrentTimeline, Member};
 use kelson_backup::{Cluster, UtcTime};
+use kelson_raft::ProposeError;
+use kelson_storage::{BACKUPS_OFF, BACKUPS_ON};
 use tokio::runtime::Handle;
 
 use crate::app::{App, BackupAbility, BackupHealth};
@@ -71,6 +75,7 @@ pub(super) async fn stand_by(
 /// Waits until this member makes the backups. Returns false if it stops instead.
 pub(super) async fn until_on_duty(app: &App) -> bool {
     let mut status = app.node.watch_status();
+    app.probes.has_checked_data.wait().await;
     while !is_on_duty(app) {
         let leads =
             tokio::time::timeout(POLL_INTERVAL, status.wait_for(|status| status.is_leader)).await;
@@ -144,6 +149,12 @@ pub(super) async fn await_other_leader(app: App, current_timeline: Arc<CurrentTi
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Records in the state whether the cluster makes backups, so that any member can report their end.
+pub(crate) async fn set_expected(app: &App, is_expected: bool) -> Result<(), ProposeError> {
+    let checkpoints = vec![if is_expected { BACKUPS_ON } else { BACKUPS_OFF }];
+    app.node.propose(Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })).await.map(drop)
 }
 
 /// Does blocking work as this member.

@@ -11,6 +11,6 @@ mod schedule;
 mod sharing;
 mod task;
 
-pub(crate) use leader::is_on_duty;
+pub(crate) use leader::{is_on_duty, set_expected};
 pub(crate) use schedule::Backups;
 pub(crate) use schedule::Schedule;

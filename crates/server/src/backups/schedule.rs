@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 
 use super::leader::{
     Failures, POLL_INTERVAL, as_member, await_other_leader, check_disk, cluster, is_on_duty,
-    must_end, shares_disk, stand_by, until_on_duty,
+    must_end, set_expected, shares_disk, stand_by, until_on_duty,
 };
 use super::sharing;
 use super::task::{self, Saved};
@@ -72,6 +72,7 @@ impl Schedule {
                 ca_file: config.backup_s3_ca_file.clone(),
                 cloud_credentials: config.backup_s3_cloud_credentials,
                 is_patient: false,
+                ..BucketSettings::default()
             },
             key_file: config.backup_key_file.clone(),
             data_dir: config.data_dir.clone().into(),
@@ -180,7 +181,8 @@ impl Backups {
         let (order, answer) = oneshot::channel();
         let made = async {
             self.orders.send(Order { lowers_protection, answer: order }).await.ok()?;
-            answer.await.ok()
+            let made = answer.await.ok()?;
+            Some(if made.is_ok() { self.save_all().await.and(made) } else { made })
         };
         let duty = async {
             while !must_end(&self.app) {
@@ -192,6 +194,19 @@ impl Backups {
             () = duty => None,
             made = made => made,
         }
+    }
+
+    /// Saves the changes up to now, so that none is missing before the last backup.
+    async fn save_all(&self) -> Result<(), String> {
+        let revision = self.app.reader.revision();
+        let is_saved =
+            || matches!(*self.saved.borrow(), Saved::Until(saved) if saved.revision >= revision);
+        let (request, is_done) = oneshot::channel();
+        // Without a change log, nobody takes the request.
+        let has_worked =
+            self.requests.send(request).await.is_err() || is_done.await.is_err() && is_saved();
+        let failure = "the backup is verified, but the changes before it are not saved: the member's log says why";
+        has_worked.then_some(()).ok_or(failure.to_owned())
     }
 
     /// Saves the changes at once, if this member is the one to do so.
@@ -264,6 +279,9 @@ impl Maker {
                 // Another leader goes on with the backups.
                 order = None;
                 continue;
+            }
+            if seen.is_ok() && !self.app.reader.expects_backups() {
+                let _next_cycle_tries_again = set_expected(&self.app, true).await;
             }
             if let Some(order) = order.take() {
                 let made = seen.as_ref().map(|seen| (seen.newest.name(), seen.history.clone()));

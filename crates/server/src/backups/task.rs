@@ -75,8 +75,9 @@ pub(super) async fn run<F>(
         time_index,
         late: None,
     };
+    let mut request = None;
     while until_on_duty(&task.app).await {
-        let ended = task.lead().await;
+        let ended = task.lead(request.take()).await;
         task.late = None;
         task.saved.send_replace(Saved::Unknown);
         match ended {
@@ -86,8 +87,8 @@ pub(super) async fn run<F>(
                 // Backups do not wait for changes.
                 task.saved.send_replace(Saved::Nothing);
                 let until = Instant::now() + task.failures.add(error.to_string());
-                while Instant::now() < until {
-                    tokio::time::sleep(tick).await;
+                while request.is_none() && Instant::now() < until {
+                    request = tokio::time::timeout(tick, task.requests.recv()).await.ok().flatten();
                     task.note().await;
                 }
             }
@@ -114,8 +115,8 @@ impl<F> Task<F>
 where
     F: Fn() -> Result<Repository, BackupError> + Clone + Send + 'static,
 {
-    /// Runs until this member leads no more, or has to begin again.
-    async fn lead(&mut self) -> Result<(), BackupError> {
+    /// Runs until this member leads no more, or has to begin again. `request` waits for the first attempt.
+    async fn lead(&mut self, mut request: Option<oneshot::Sender<()>>) -> Result<(), BackupError> {
         self.note().await;
         let app = self.app.clone();
         let current_timeline = Arc::clone(&self.current_timeline);
@@ -126,7 +127,6 @@ where
         let mut shipper = self.work(begin).await??;
         self.saved.send_replace(Saved::Until(shipper.saved()));
         let mut due = Instant::now();
-        let mut request = None;
         // A member that stops goes on, because calls on their way still change its data.
         loop {
             let is_confirmed = self.note().await;

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use kelson_backup::Keys;
 use kelson_config::version::KELSON_VERSION;
 use kelson_config::{Config, FLAGS};
+use kelson_etcd_files::Note;
 use kelson_raft::member_name;
 use kelson_report::model::{Backups, Certificate, Rollback, Sample, State};
 use rustls_pki_types::CertificateDer;
@@ -66,6 +67,9 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         audit_lost_lines: app.activity.audit.as_ref().map_or(0, |audit| audit.lost()),
         certificates,
         unreadable_certificates,
+        expects_backups: app.reader.expects_backups(),
+        lacks_confirmation: app.probes.lacks_confirmation.load(Relaxed),
+        not_raised: Note::NotRaised.read(&app.reader).ok().flatten(),
         backups: backups.map(|backups| Backups {
             interval_seconds: backups.interval.get(),
             age_seconds: Some(backups.verified_time.get())
@@ -77,6 +81,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
             failing_seconds: app.probes.own_backups.failing_for().map(|time| time.as_secs()),
             unshared: app.probes.own_backups.unshared(),
             flags: backup_flags(config),
+            keys: Keys::read(&config.backup_key_file).map(|keys| keys.prints()).unwrap_or_default(),
             held_retention: app.probes.own_backups.held_retention(),
         }),
         history,

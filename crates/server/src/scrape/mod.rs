@@ -138,6 +138,11 @@ fn consensus(families: &mut MetricFamilies, app: &App) {
         f64::from(u8::from(app.node.avoids_leadership())),
     );
     rollback::add(families, app);
+    families.gauge(
+        "kelson_backups_expected",
+        "1 from the first backup of the cluster until `kelson backup off`.",
+        f64::from(u8::from(app.reader.expects_backups())),
+    );
     let counters = [
         (
             "etcd_server_heartbeat_send_failures_total",

@@ -22,6 +22,7 @@ use kelson_storage::OpenError;
 
 use crate::background::corruption::Inconsistent;
 use crate::background::etcd_hashes::DiffersFromEtcd;
+use crate::background::revisions::OtherRevision;
 use crate::events::STOP;
 use crate::metrics::peers::TrafficByUrl;
 use crate::net::dial::Dialer;
@@ -66,6 +67,9 @@ pub enum ServeError {
     /// This member's keys differ from those of a majority, beside etcd or after a migration.
     #[error(transparent)]
     DiffersFromEtcd(#[from] DiffersFromEtcd),
+    /// This member was restored or migrated with other data than the others.
+    #[error(transparent)]
+    OtherRevision(#[from] OtherRevision),
     /// `--data-dir` names another directory than at the start.
     #[error(transparent)]
     Displaced(OpenError),
@@ -87,6 +91,7 @@ impl ServeError {
             Self::Start(StartError::Removed(_) | StartError::Diverged(_))
             | Self::Inconsistent(_)
             | Self::DiffersFromEtcd(_)
+            | Self::OtherRevision(_)
             | Self::Displaced(_) => true,
             Self::Start(error) => error.is_data_loss() && !auto_heal,
             _ => false,

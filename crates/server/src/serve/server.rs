@@ -14,7 +14,7 @@ use kelson_etcd_files::Note;
 use kelson_member::NO_DATA;
 use kelson_net::tls::ServerTls;
 use kelson_net::token::TokenProvider;
-use kelson_raft::{NodeConfig, Standby};
+use kelson_raft::{NodeConfig, Standby, StartError};
 use kelson_report::model::REPAIRING;
 use kelson_storage::{DefragmentError, Reader, StoreMaintenance};
 use tokio::sync::watch;
@@ -28,7 +28,7 @@ use crate::activity::Activity;
 use crate::activity::audit::Audit;
 use crate::app::App;
 use crate::auth::authenticator::Authenticator;
-use crate::background::{self, changes, corruption, etcd_hashes, peer_reads};
+use crate::background::{self, changes, corruption, etcd_hashes, peer_reads, raise, revisions};
 use crate::backups::{Backups, Schedule};
 use crate::events::{self, EventFile};
 use crate::gateway::Gateway;
@@ -309,6 +309,7 @@ impl Server {
             alarm_causes: Arc::default(),
         };
         app.probes.binaries.window_length.get_or_init(|| config.rollback_window);
+        raise::announce(&app).map_err(StartError::from)?;
         let background = background::start(&app, &background::CorruptionChecks::new(config));
         let mut tasks = JoinSet::new();
         if let Some(events) = &events {
@@ -379,11 +380,8 @@ impl Server {
         }
         let results = &member.reporter.comparisons;
         let compares = config.feature_gates.enabled("CompareWithEtcd");
-        if compares
-            && let Ok(Err(difference)) =
-                tokio::time::timeout(FIRST_COMPARISON, etcd_hashes::compare(app, results)).await
-        {
-            return difference.into();
+        if let Err(error) = check_imported_data(member, compares).await {
+            return error;
         }
         // The tokens read from the log may have expired long ago.
         StoreMaintenance::of(&app.reader).forget_tokens();
@@ -461,6 +459,26 @@ impl Server {
         while self.peer_tasks.join_next().await.is_some() {}
         tracing::info!("closed etcd server");
     }
+}
+
+/// Compares data that come from a file with those of the other members, and raises the revision after a restore.
+async fn check_imported_data(member: &RunningMember, compares: bool) -> Result<(), ServeError> {
+    let app = &member.app;
+    let is_unconfirmed = compares && etcd_hashes::is_unconfirmed(app).await;
+    let revisions = OptionFuture::from(is_unconfirmed.then(|| revisions::confirm(app)));
+    let keys = || {
+        tokio::time::timeout(
+            FIRST_COMPARISON,
+            etcd_hashes::compare(app, &member.reporter.comparisons),
+        )
+    };
+    // At once, because an etcd applies no write while it answers either question.
+    let (revisions, keys) = tokio::join!(revisions, OptionFuture::from(compares.then(keys)));
+    keys.and_then(Result::ok).transpose()?;
+    revisions.transpose()?;
+    raise::before_serving(app).await.map_err(StartError::from)?;
+    let _is_first = app.probes.has_checked_data.set(());
+    Ok(())
 }
 
 /// The error after which a client tries another member, while this one waits for a majority. A client

@@ -1,12 +1,12 @@
-//! The service behind `kelson backup now`.
+//! The service behind `kelson backup now` and `off`.
 
 use kelson_api::peer::backup_server::{Backup, BackupServer};
-use kelson_api::peer::{BackupReply, BackupRequest};
+use kelson_api::peer::{BackupOffReply, BackupOffRequest, BackupReply, BackupRequest};
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
 use crate::app::App;
-use crate::backups::Backups;
+use crate::backups::{Backups, set_expected};
 
 pub(crate) struct BackupService(App, Option<Backups>);
 
@@ -29,5 +29,22 @@ impl Backup for BackupService {
             .ok_or(Status::failed_precondition("it does not lead"))?;
         let (name, history) = made.map_err(Status::aborted)?;
         Ok(Response::new(BackupReply { name, history }))
+    }
+
+    async fn off(
+        &self,
+        request: Request<BackupOffRequest>,
+    ) -> Result<Response<BackupOffReply>, Status> {
+        let Self(app, backups) = self;
+        let caller =
+            Admission::new(app).admit_unary(request.metadata(), request.extensions(), true)?;
+        caller.require_admin().await?;
+        if backups.is_some() {
+            return Err(Status::failed_precondition(
+                "it still has --backup-to: first remove that flag from all members",
+            ));
+        }
+        set_expected(app, false).await?;
+        Ok(Response::new(BackupOffReply {}))
     }
 }

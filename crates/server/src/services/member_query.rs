@@ -111,8 +111,17 @@ impl Side for MemberQueryService {
         // A learner that applies beside a stalled disk has not caught up.
         let applied_index = applied_index.min(self.app.node.log().durable().index());
         let durable_index = Some(self.app.node.durable_commit());
-        let mut response =
-            Response::new(ChainReply { index, hash, applied_index, since, durable_index });
+        let fingerprint = self.app.reader.fingerprint_at(index);
+        let awaits_raise = Some(self.app.probes.awaits_raise.load(Ordering::Relaxed));
+        let mut response = Response::new(ChainReply {
+            index,
+            hash,
+            applied_index,
+            since,
+            durable_index,
+            fingerprint,
+            awaits_raise,
+        });
         if self.app.probes.is_defragmenting.load(Ordering::SeqCst) {
             response.metadata_mut().insert(crate::app::Probes::DEFRAGMENTING, 1_u32.into());
         }

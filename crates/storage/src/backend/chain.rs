@@ -8,7 +8,9 @@
 use std::collections::VecDeque;
 
 use super::keys;
-use crate::base::types::{Delta, ETCD_MARK, HashChain, MetaChange, Row, WINDOW_END_MARK};
+use crate::base::types::{
+    BACKUPS_MARK, Delta, ETCD_MARK, HashChain, MetaChange, Row, WINDOW_END_MARK,
+};
 
 /// Number of recent hashes that are kept, which takes 64 KiB.
 const HASHES_KEPT: usize = 4096;
@@ -104,7 +106,7 @@ impl EntryHasher {
 
 fn add_meta(digest: &mut ContentHasher, change: &MetaChange) {
     // Members of older versions do not write it, and must get the same hash.
-    if matches!(change, MetaChange::MemberUuid(ETCD_MARK | WINDOW_END_MARK, _)) {
+    if matches!(change, MetaChange::MemberUuid(ETCD_MARK | WINDOW_END_MARK | BACKUPS_MARK, _)) {
         return;
     }
     let writes = keys::encode_meta(change);

@@ -121,7 +121,7 @@ fn kind(command: &Command) -> usize {
         Some(Op::RoleDelete(_)) => 20,
         Some(Op::RoleGrantPermission(_)) => 21,
         Some(Op::RoleRevokePermission(_)) => 22,
-        None => 23,
+        Some(Op::RaiseRevision(_)) | None => 23,
     }
 }
 

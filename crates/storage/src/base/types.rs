@@ -14,6 +14,9 @@ use kelson_api::mvccpb::KeyValue;
 use kelson_api::mvccpb::event::EventType;
 use tokio::sync::watch;
 
+/// Largest revision that is accepted. No store reaches it, and later increments cannot overflow.
+pub const REVISION_MAX: i64 = i64::MAX / 4;
+
 /// Auth revision before the first change of users or roles.
 const FIRST_REVISION: u64 = 1;
 
@@ -371,6 +374,18 @@ pub(crate) const WINDOW_END_MARK: u64 = RESTORE_MARK + 1;
 /// That entry is a checkpoint of this lease, which cannot exist. So etcd and earlier versions pass it on
 /// unchanged, and ignore it.
 pub const WINDOW_END: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -1 };
+
+/// Nor this one. Its row describes the last raise of the revision.
+pub(crate) const RAISE_MARK: u64 = RESTORE_MARK + 2;
+
+/// Nor this one. Its row exists from the first backup of the cluster until backups are turned off.
+pub(crate) const BACKUPS_MARK: u64 = RESTORE_MARK + 3;
+
+/// Adds that row. Like [`WINDOW_END`], it has no effect on etcd and on earlier versions.
+pub const BACKUPS_ON: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -2 };
+
+/// Removes that row.
+pub const BACKUPS_OFF: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -3 };
 
 /// The row which says that an etcd may share the membership of this entry: it comes from etcd's files, a
 /// restore or a change in etcd's form.

@@ -15,12 +15,14 @@ use kelson_api::nested::select_flat;
 use super::auth::check::{check_command, check_keys};
 use super::auth::commands;
 use super::compact::ticket;
+use super::raise::raise;
 use super::state::{RequestError, State};
 use super::txn;
 use super::write::CommandWriter;
 use crate::base::failpoint;
 use crate::base::types::{
-    Delta, Fatal, LeaseRow, MetaChange, Outcome, Reply, WINDOW_END, WINDOW_END_MARK,
+    BACKUPS_MARK, BACKUPS_OFF, BACKUPS_ON, Delta, Fatal, LeaseRow, MetaChange, Outcome, Reply,
+    WINDOW_END, WINDOW_END_MARK,
 };
 
 /// Longest TTL of a lease. Unit: seconds.
@@ -69,6 +71,7 @@ fn run(writer: &mut CommandWriter<'_>, op: &Op) -> Result<Reply, RequestError> {
         }
         Op::MemberPublish(publish) => Ok(publish_member(writer, publish)),
         Op::ClusterVersionSet(set) => Ok(set_version(writer, set)),
+        Op::RaiseRevision(request) => Ok(raise(writer, request)?),
         Op::AuthEnable(_)
         | Op::AuthDisable(_)
         | Op::Login(_)
@@ -183,10 +186,12 @@ fn revoke(writer: &mut CommandWriter<'_>, id: i64) -> Result<Reply, RequestError
 
 /// Records remaining TTLs. Leases that no longer exist are ignored.
 fn checkpoint(writer: &mut CommandWriter<'_>, request: &LeaseCheckpointRequest) -> Reply {
-    if request.checkpoints == [WINDOW_END] {
-        let index = bytes::Bytes::copy_from_slice(&writer.delta.id.index.to_be_bytes());
-        writer.state.cluster.write().uuids.insert(WINDOW_END_MARK, index.clone());
-        writer.delta.meta.push(MetaChange::MemberUuid(WINDOW_END_MARK, index));
+    let index = writer.delta.id.index.to_be_bytes();
+    match request.checkpoints[..] {
+        [WINDOW_END] => writer.set_mark(WINDOW_END_MARK, &index),
+        [BACKUPS_ON] => writer.set_mark(BACKUPS_MARK, &index),
+        [BACKUPS_OFF] => writer.set_mark(BACKUPS_MARK, &[]),
+        _ => {}
     }
     let mut leases = writer.state.leases.write();
     for point in &request.checkpoints {

@@ -12,6 +12,9 @@ use crate::base::types::{LeaseRow, MetaChange, Position};
 /// Memory of the journal until somebody asks for more. Unit: bytes.
 const FIRST_LIMIT: usize = 256 << 10;
 
+/// Number of log entries whose revisions are remembered, which takes 64 KiB.
+const ENTRIES_KEPT: usize = 4096;
+
 /// One change of a lease, a user or a role.
 #[derive(Clone, PartialEq, Message)]
 pub struct TableChange {
@@ -107,6 +110,8 @@ pub(crate) struct Journal {
     pub(super) start: Position,
     start_digest: u64,
     pub(super) end: Position,
+    /// The positions after the log entries before `end`, ascending.
+    earlier_ends: VecDeque<Position>,
     changes: VecDeque<Noted>,
     bytes: usize,
     pub(super) limit: usize,
@@ -120,7 +125,10 @@ impl Journal {
 
     /// Adds the changes of one log entry.
     pub(super) fn add(&mut self, changes: Vec<Noted>, end: Position) {
-        self.end = end;
+        if self.earlier_ends.len() == ENTRIES_KEPT {
+            self.earlier_ends.pop_front();
+        }
+        self.earlier_ends.push_back(std::mem::replace(&mut self.end, end));
         self.bytes += changes.iter().map(|(change, _)| change.cost()).sum::<usize>();
         self.changes.extend(changes);
         // The changes of one position go together.
@@ -132,6 +140,12 @@ impl Journal {
             self.start = oldest.position();
             self.start_digest = digest;
         }
+    }
+
+    /// The position after the log entry with this index, if that entry is recent.
+    pub(super) fn after_entry(&self, index: u64) -> Option<Position> {
+        let mut ends = std::iter::once(&self.end).chain(self.earlier_ends.iter().rev());
+        ends.find(|end| end.entry == index).copied()
     }
 
     /// How many changes a position has. `None` if it lies outside.

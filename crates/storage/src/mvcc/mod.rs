@@ -25,6 +25,7 @@ pub(crate) mod measured;
 pub(crate) mod memory;
 mod pages;
 mod quick;
+pub(crate) mod raise;
 pub(crate) mod range;
 pub(crate) mod reader;
 mod schedule;

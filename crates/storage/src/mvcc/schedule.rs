@@ -97,6 +97,13 @@ impl CompactionSchedule {
         self.changed.notify_all();
     }
 
+    /// Like [`Self::schedule`], if the store skips to this revision. Pinned readers fail, too: they would
+    /// otherwise walk through all skipped revisions.
+    pub(crate) fn schedule_jump(&self, revision: i64) {
+        self.schedule(revision);
+        self.removed.fetch_max(revision, Ordering::AcqRel);
+    }
+
     /// Continues with a new state. A running compaction of the replaced state is abandoned. The
     /// caller holds the index lock.
     pub(crate) fn restart(&self, scheduled: i64, finished: i64) {

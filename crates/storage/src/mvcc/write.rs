@@ -14,7 +14,7 @@ use super::state::{RequestError, State, count};
 use super::walk::{FoundRow, KeyWalk, read_row};
 use crate::base::handle::Wait;
 use crate::base::row::{self, RowFields};
-use crate::base::types::{Delta, Fatal, FeedEvent, RevisionKey, Row};
+use crate::base::types::{Delta, Fatal, FeedEvent, MetaChange, RevisionKey, Row};
 
 /// Memory of a queued row without its bytes. Unit: bytes.
 const ROW_COST: usize = 96;
@@ -113,6 +113,27 @@ impl<'a> CommandWriter<'a> {
             self.pass_on(self.revision())?;
         }
         Ok(self.state.feed.publish())
+    }
+
+    /// Moves the store to a higher revision without changing a key, and compacts all earlier revisions.
+    pub(crate) fn jump_to(&mut self, revision: i64) {
+        let _readers_wait = self.state.index.write();
+        self.delta.meta.push(MetaChange::ScheduledCompaction(revision));
+        // First, so that a reader that misses an event in the feed finds its revision compacted.
+        self.state.compaction.schedule_jump(revision);
+        self.state.feed.restart(revision);
+        self.revision_before = revision;
+    }
+
+    /// Writes a mark into the table of data directories. An empty value removes the mark.
+    pub(crate) fn set_mark(&mut self, mark: u64, value: &[u8]) {
+        let value = Bytes::copy_from_slice(value);
+        let uuids = &mut self.state.cluster.write().uuids;
+        match value.is_empty() {
+            true => uuids.remove(&mark),
+            false => uuids.insert(mark, value.clone()),
+        };
+        self.delta.meta.push(MetaChange::MemberUuid(mark, value));
     }
 
     /// Puts a key. Returns its previous state if that is wanted.

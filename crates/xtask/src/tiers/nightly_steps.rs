@@ -51,7 +51,7 @@ pub(super) const STEPS: [NightlyStep; 24] = [
 const SIMULATION_TIME: Duration = Duration::from_secs(240);
 
 const WITH_SHIM: &str = "package(kelson-tests) \
-    & test(/^nightly::(clock|cluster_disk|transitions)::|::updates_after_a_move_|::with_users_a_learner_is_promoted/)";
+    & test(/^nightly::(clock|cluster_disk|random_restores|transitions)::|::updates_after_a_move_|::with_users_a_learner_is_promoted/)";
 
 /// Builds the tests, and returns the command for those of the filter.
 fn nextest(scope: &Scope, server: &Path, filter: &str) -> Result<Command, String> {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kelson_etcd_files::SnapshotFile;
-use kelson_member::{Restore, restore};
+use kelson_member::{Restore, Restored, Revisions, restore};
 use kelson_storage::{ReceivedState, StateSender, StoreMaintenance};
 use serde::{Deserialize, Serialize};
 
@@ -399,7 +399,7 @@ fn restore_once(home: &Home<'_>) -> Result<(), String> {
         data_dir: home.data(),
         ..Restore::default()
     };
-    restore(&asked, |_| Ok(home.snapshot()), |_| Ok(()), |_, ()| Ok(None), &mut |_| ())
-        .map(drop)
+    restore(&asked, |_| Ok(home.snapshot()), |_| Ok(()), |_, ()| Ok(Revisions::Keep), &mut |_| ())
+        .and_then(Restored::place)
         .map_err(|error| error.to_string())
 }

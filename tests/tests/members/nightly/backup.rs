@@ -2,12 +2,10 @@
 //! repository stops no member, and no damaged or foreign backup is restored by mistake.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::cluster::Cluster;
-use kelson_testkit::http::http_ok;
 use kelson_testkit::member::Member;
 use kelson_testkit::{TIMEOUT, eventually};
 use kelson_tests::binaries::kelson_binary;
@@ -21,9 +19,6 @@ use serde_json::Value;
 use tonic::transport::Channel;
 
 use crate::nightly::changes::named;
-
-/// By how much a restore raises the revision.
-const BUMP: i64 = 1_000_000_000;
 
 /// Made for these tests by `age-keygen`.
 pub(crate) const KEYS: [&str; 2] = [
@@ -71,13 +66,6 @@ pub(crate) async fn put_large(server: &Member) -> i64 {
     calls::put(&server.channel(), request::put("large", value)).await
 }
 
-/// The indented lines of an output, which are commands, with the path of the binary.
-fn commands(output: &str) -> Vec<String> {
-    let binary = kelson_binary().display().to_string();
-    let lines = output.lines().filter_map(|line| line.strip_prefix("  kelson "));
-    lines.map(|rest| format!("exec {binary} {rest}")).collect()
-}
-
 #[tokio::test]
 async fn a_cluster_comes_back_from_its_own_backup() {
     let repo = temp_dir();
@@ -100,32 +88,24 @@ async fn a_cluster_comes_back_from_its_own_backup() {
     let from = format!("--from={}", repo.path().display());
     let list = kelson(["backup", "list", &from]).ok();
     assert!(list.contains(&last.to_string()) && list.contains("  yes  "), "{list}");
-    let dir = cluster.data_dir(0).display().to_string();
-    let words = ["backup", "restore", &from, &cluster.data_flag(0)].map(str::to_owned);
-    let output = kelson(words.into_iter().chain(cluster.identity_flags(0))).ok();
-    let commands = commands(&output);
-    assert_eq!(commands.len(), 3, "{output}");
-    for (index, command) in commands[..2].iter().enumerate() {
-        // On another machine, the directory has the same name.
-        let own = cluster.data_dir(index + 1).display().to_string();
-        run(Path::new("sh"), ["-c", &command.replace(&dir, &own)]).ok();
-        cluster.spawn(index + 1);
+    let mut point = Vec::new();
+    for index in 0..3 {
+        let words = ["backup", "restore", &from, &cluster.data_flag(index)].map(str::to_owned);
+        let output =
+            kelson(words.into_iter().chain(cluster.identity_flags(index)).chain(point)).ok();
+        let (_, printed) =
+            output.split_once("this recovery point: ").expect("flags for the others");
+        point = printed.split_whitespace().map(str::to_owned).collect();
     }
-    let mut started = Command::new("sh");
-    let started = started.args(["-c", &commands[2]]).stderr(std::process::Stdio::null());
-    let mut started = started.spawn().expect("the printed command");
-    let port = cluster.client_port(0);
-    eventually("the printed command starts the member", || http_ok(port, "/health"));
+    cluster.start_all();
     let all = request::range("key", "kez");
     let found = KvClient::new(cluster.channel(0)).range(all).await.expect("a read").into_inner();
     assert_eq!(found.count, 30);
     let next = put(cluster.channel(1), "new").await;
-    assert_eq!(next, last + BUMP + 1);
+    assert!(next > 1 << 50, "{next}");
     // The restored cluster goes on with backups, and leaves those of the lost one alone.
     let lost = records(repo.path()).into_iter().find(|record| revision(record) == last);
     assert!(lost.is_some());
-    started.kill().expect("it runs");
-    started.wait().expect("it ends");
 }
 
 #[tokio::test]

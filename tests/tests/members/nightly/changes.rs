@@ -11,7 +11,7 @@ use kelson_testkit::cluster::{Cluster, once_healthy};
 use kelson_testkit::member::Member;
 use kelson_testkit::{eventually, eventually_async};
 use kelson_tests::binaries::kelson_binary;
-use kelson_tests::tools::{Said, assert_contains, env_number, kelson, run, temp_dir};
+use kelson_tests::tools::{Said, assert_contains, env_number, kelson, temp_dir};
 use kelson_tests::{calls, request, start};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
@@ -180,28 +180,6 @@ pub(crate) fn restore(repo: &Path, to: &Path, words: &[&str]) -> PathBuf {
     data_dir
 }
 
-/// Restores a member of two, and the other one by the command that is printed.
-fn restore_two_members(repo: &Path, to: &Path, point: &str) {
-    let dir = to.join("first").display().to_string();
-    let words = [
-        point,
-        "--name=m0",
-        &format!("--data-dir={dir}"),
-        "--initial-cluster=m0=http://127.0.0.1:1,m1=http://127.0.0.1:2",
-        "--initial-advertise-peer-urls=http://127.0.0.1:1",
-    ];
-    let output = backup("restore", repo, &words).ok();
-    let command = output.lines().find_map(|line| line.strip_prefix("  kelson backup "));
-    let command = command.expect("a command for the other member");
-    let other = command.replace(&dir, &to.join("second").display().to_string());
-    let binary = kelson_binary().display().to_string();
-    let digest = other.split("--sha256=").nth(1).and_then(|rest| rest.get(..64)).expect("a digest");
-    let wrong = other.replace(digest, &"0".repeat(64)).replace("second", "third");
-    let refused = run(Path::new("sh"), ["-c", &format!("{binary} backup {wrong}")]).failure(1);
-    assert!(refused.contains("the state has the SHA-256"), "{refused}");
-    run(Path::new("sh"), ["-c", &format!("{binary} backup {other}")]).ok();
-}
-
 /// Fails unless a restored member has the state of a recovery point.
 async fn check(data_dir: PathBuf, point: RecoveryPoint) {
     let (revision, _, compacted) = point;
@@ -260,7 +238,6 @@ async fn any_recovery_point_can_be_restored_also_after_the_death_of_the_leader()
     check(restore(repo.path(), target.path(), &[&time]), quiet).await;
     assert_eq!(deleted, quiet.0 + 1);
     check(restore(repo.path(), target.path(), &["--before-delete=precious"]), quiet).await;
-    restore_two_members(repo.path(), target.path(), "--before-delete=precious");
     let late = format!("--to-revision={}", last + 1);
     let refused = backup("restore", repo.path(), &[&late]).failure(1);
     assert!(refused.contains(&format!("--to-revision {last}")), "{refused}");

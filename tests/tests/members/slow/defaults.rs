@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::nightly::backup::{KEYS, put_large};
 use crate::nightly::changes::{backup, has_backup, has_file, named, put, saved};
 use crate::slow::restores::finds;
-use crate::slow::timelines::{ctl, hourly};
+use crate::slow::timelines::{ctl, hourly, raised};
 
 fn ending_with(repo: &Path, ending: &str) -> usize {
     files_below(repo).iter().filter(|path| path.to_string_lossy().ends_with(ending)).count()
@@ -151,7 +151,7 @@ async fn only_a_restore_in_the_place_of_the_cluster_succeeds_it() {
         assert_eq!(said.contains("this is a rehearsal"), is_rehearsal, "{said}");
         let restored =
             Member::start_on(&kelson_binary(), &hourly(repo), target.path().join("first"));
-        has_backup(&restored, 1_000_000_001);
+        raised(&restored).await;
         let last = put(&restored.channel(), "key", 0).await;
         saved(repo, last).await;
         let second = backup("restore", repo, &[&to("second")]);
@@ -185,8 +185,8 @@ async fn only_a_restore_in_the_place_of_the_cluster_succeeds_it() {
     }
 }
 
-#[test]
-fn a_snapshot_of_kubernetes_is_restored_above_its_revisions_under_each_name() {
+#[tokio::test]
+async fn a_snapshot_of_kubernetes_is_restored_above_its_revisions_under_each_name() {
     let dir = temp_dir();
     let server = start::member(&[]);
     let path = |name: &str| dir.path().join(name).display().to_string();
@@ -203,10 +203,10 @@ fn a_snapshot_of_kubernetes_is_restored_above_its_revisions_under_each_name() {
         (link("etcdutl"), None),
         (link("etcdctl"), None),
     ] {
-        for (file, flag, result) in [
-            ("other", None, "revision 2, compacted -1"),
-            ("kubernetes", None, "revision 1000000003, compacted 1000000003"),
-            ("kubernetes", Some("--keep-revisions"), "revision 3, compacted -1"),
+        for (file, flag, result, is_raised) in [
+            ("other", None, "revision 2, compacted -1", false),
+            ("kubernetes", None, "revision 3, compacted -1", true),
+            ("kubernetes", Some("--keep-revisions"), "revision 3, compacted -1", false),
         ] {
             let target = temp_dir();
             let to = format!("--data-dir={}", target.path().display());
@@ -215,6 +215,9 @@ fn a_snapshot_of_kubernetes_is_restored_above_its_revisions_under_each_name() {
                 first.into_iter().chain(["snapshot", "restore", &path(file), &to]).chain(flag),
             );
             assert!(said.code == Some(0) && said.err.contains(result), "{binary:?}: {said:?}");
+            let restored = Member::start_on(&kelson_binary(), &[], target.path().to_owned());
+            let revision = put(&restored.channel(), "key", 0).await;
+            assert_eq!(revision > 1 << 50, is_raised, "{binary:?}: {revision}");
         }
     }
 
@@ -223,7 +226,7 @@ fn a_snapshot_of_kubernetes_is_restored_above_its_revisions_under_each_name() {
     fs::write(path("changed"), changed).expect("writes");
     let to = format!("--data-dir={}", path("target"));
     let refused = run(&kelson_binary(), ["snapshot", "restore", &path("changed"), &to]).failure(1);
-    assert!(refused.contains("expected sha256") && !refused.contains("raising"), "{refused}");
+    assert!(refused.contains("expected sha256") && !refused.contains("raises"), "{refused}");
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::nightly::backup::KEYS;
 use crate::nightly::changes::{backup, has_backup, has_file, named, put, saved};
-use crate::slow::timelines::{ctl, hourly};
+use crate::slow::timelines::{ctl, hourly, raised};
 
 fn json(said: &Said) -> Value {
     serde_json::from_str(&said.out).unwrap_or_else(|error| panic!("{error}: {said:?}"))
@@ -152,19 +152,23 @@ async fn commands_follow_a_restored_cluster_to_its_new_id() {
     let to = format!("--data-dir={}", target.path().display());
     backup("restore", repo, &["--successor", &to, "--initial-cluster-token=another"]).ok();
     let new = Member::start_on(&kelson_binary(), &hourly(repo), target.path().to_owned());
-    has_backup(&new, 1_000_000_003);
+    let begin = raised(&new).await;
     saved(repo, put(&new.channel(), "new", 0).await).await;
     for choice in [None, Some(cluster.as_str())] {
         let verified = json(&backup("verify", repo, &[&["-w=json"], choice.as_slice()].concat()));
-        assert_eq!(verified["until_revision"], 1_000_000_004, "{verified}");
+        assert_eq!(verified["until_revision"], begin + 1, "{verified}");
     }
     for (choice, timelines) in [(None, 2), (Some(cluster.as_str()), 1)] {
         let flags = [&["--keep=1", "--dry-run"], choice.as_slice()].concat();
         let said = backup("prune", repo, &flags).ok();
         assert_eq!(said.matches("files of changes of timeline").count(), timelines, "{said}");
     }
-    let said =
-        backup("restore-keys", repo, &["--before-delete=key", "--endpoints", &new.endpoint()]);
+    let first = format!("--timeline={}", list["timelines"][0]["id"].as_str().expect("an id"));
+    let said = backup(
+        "restore-keys",
+        repo,
+        &["--before-delete=key", &first, "--endpoints", &new.endpoint()],
+    );
     assert!(said.err.contains("Leaves out 2 later") && said.code == Some(0), "{said:?}");
     assert_eq!(ctl(&new, "get key"), "key\nold\n");
 }

@@ -9,8 +9,8 @@ use kelson_testkit::cluster::{CALM, Cluster};
 use kelson_testkit::eventually;
 use kelson_testkit::member::Member;
 use kelson_tests::binaries::kelson_binary;
-use kelson_tests::start;
 use kelson_tests::tools::{assert_contains, copy_dir, kelson, run, temp_dir};
+use kelson_tests::{calls, start};
 
 use crate::nightly::backup::{KEYS, put_large};
 use crate::nightly::changes::{
@@ -36,6 +36,14 @@ fn start_restored(repo: &Path, to: &Path, words: &[&str]) -> Member {
     let to_flag = format!("--data-dir={}", to.display());
     backup("restore", repo, &[&[to_flag.as_str(), "--successor"], words].concat()).ok();
     Member::start_on(&kelson_binary(), &hourly(repo), to.to_owned())
+}
+
+/// Waits for the first backup of a restored member, and returns the revision to which the cluster was raised.
+pub(crate) async fn raised(server: &Member) -> i64 {
+    let revision = calls::hash(&server.channel(), 0).await.header.expect("a header").revision;
+    assert!((1 << 50..1 << 53).contains(&revision), "{revision} is not of the clock");
+    has_backup(server, revision);
+    revision
 }
 
 #[tokio::test]
@@ -92,11 +100,20 @@ async fn a_member_that_is_restored_late_gets_the_revision_of_the_others() {
         restore(&cluster, index, &["--to-revision=1"]).ok();
     }
     (0..2).for_each(|index| cluster.spawn(index));
-    backed_up(repo.path(), "", 1_000_000_001).await;
-    let newer = restore(&cluster, 2, &[]).failure(1);
-    assert!(newer.contains("not all members have started since the last restore"), "{newer}");
-    let late = restore(&cluster, 2, &["--to-revision=1"]);
-    assert!(late.err.contains(": revision 1000000001,"), "{late:?}");
+    (0..2).for_each(|index| cluster.wait_ready(index));
+    let early = put(&cluster.channel(0), "early", 0).await;
+    assert!(early > 1 << 50, "{early}");
+    saved(repo.path(), early).await;
+    let list = backup("list", repo.path(), &["-w=json"]).ok();
+    let list: serde_json::Value = serde_json::from_str(&list).expect("JSON");
+    let first = format!("--timeline={}", list["timelines"][0]["id"].as_str().expect("an id"));
+    restore(&cluster, 2, &["--to-revision=1", &first]).ok();
+    cluster.start_member(2);
+    assert_eq!(put(&cluster.channel(2), "late", 0).await, early + 1);
+    // Its higher term causes an election, but begins no timeline.
+    kelson(["backup", "now", "--endpoints", &cluster.endpoint(2)]).ok();
+    let list = backup("list", repo.path(), &[]).ok();
+    assert!(list.contains("restored from") && !list.contains("recovered from"), "{list}");
 }
 
 #[tokio::test]
@@ -198,8 +215,7 @@ async fn members_need_no_secret_key() {
     let to = format!("--data-dir={}", target.path().join("data").display());
     let said =
         backup("restore", repo.path(), &[&secret, &to, &format!("--to-revision={before}")]).ok();
-    let start = said.lines().find(|line| line.contains("kelson --name")).expect("a command");
-    assert!(!start.contains("--backup-") && !said.contains(&secret), "{said}");
+    assert!(!said.contains("--backup-") && !said.contains(&secret), "{said}");
 }
 
 /// The binary `age` of Debian, which `.ci/run` installs.
@@ -245,14 +261,17 @@ async fn a_recovery_point_has_its_users_and_a_lease_its_time() {
         .expect("a lease");
     ctl(&server, "user add alice:a");
     let point = put(&server.channel(), "key", 7).await;
-    for line in ["user delete alice", "user add bob:b", "lease revoke 7"] {
+    for line in ["put other x", "user delete alice", "user add bob:b", "lease revoke 7"] {
         ctl(&server, line);
     }
-    saved(repo.path(), point + 1).await;
+    saved(repo.path(), point + 2).await;
     server.stop();
-    for (choice, user) in
-        [(format!("--to-revision={point}"), "alice\n"), ("--before-delete=key".to_owned(), "bob\n")]
-    {
+    for (choice, user) in [
+        (format!("--to-revision={point}"), "alice\n"),
+        // A revision includes the changes of users up to the next one.
+        (format!("--to-revision={}", point + 1), "bob\n"),
+        ("--before-delete=key".to_owned(), "bob\n"),
+    ] {
         let server = Member::start_on(
             &kelson_binary(),
             &[],
@@ -290,7 +309,7 @@ async fn the_sample_repositories_restore_to_a_recovery_point() {
         let mut server = Member::start_on(&kelson_binary(), &flags, data_dir);
         assert_eq!(ctl(&server, "get a z"), "a\ntwo\nb\nleased\n");
         assert_eq!(ctl(&server, "user list"), "alice\n");
-        has_backup(&server, 1_000_000_004);
+        raised(&server).await;
         server.stop();
         let list = backup("list", repo.path(), &[&key_flag]).ok();
         assert!(list.contains("  1 to 5  ") && list.contains(" at revision 4, "), "{list}");
@@ -306,7 +325,8 @@ fn the_sample_with_a_noted_restore_gives_later_revisions() {
     fs::write(&keys, KEYS[0]).expect("writes");
     let to = format!("--data-dir={}", top.path().join("data").display());
     backup("restore", &repo, &[&format!("--backup-key-file={}", keys.display()), &to]).ok();
-    assert_eq!(kelson(["hashkv", &to]).ok(), "272655784, 2000000003, 2000000003\n");
+    let mark = fs::read_to_string(top.path().join("data/member/restored"));
+    assert_eq!(mark.expect("a mark"), "1 1000000003\n");
 }
 
 /// Both lives of the member delete the same key in the last revision that is saved.
@@ -393,36 +413,30 @@ async fn the_old_key_is_not_needed_once_its_backups_are_gone() {
 }
 
 #[tokio::test]
-async fn a_deletion_of_an_earlier_timeline_counts_only_if_the_later_ones_are_whole() {
+async fn a_deletion_of_an_earlier_timeline_counts_only_if_that_timeline_is_named() {
     let repo = temp_dir();
     let target = temp_dir();
     let repo = repo.path();
     let mut server = Member::start(&kelson_binary(), &hourly(repo));
     has_backup(&server, 1);
-    server.stop();
-    // Restored members have this id.
-    let cluster = "--cluster=cdf818194e3a8c32";
-    let mut server = start_restored(repo, &target.path().join("first"), &[]);
-    has_backup(&server, 1_000_000_001);
     ["put key ancient", "del key"].iter().for_each(|line| drop(ctl(&server, line)));
     server.stop();
-    let mut server = start_restored(repo, &target.path().join("second"), &["--latest", cluster]);
-    has_backup(&server, 2_000_000_003);
-    let before_delete = |name: &str| {
-        let to = format!("--data-dir={}", target.path().join(name).display());
-        backup("restore", repo, &[&to, cluster, "--before-delete=key"])
+    let list = backup("list", repo, &["-w=json"]).ok();
+    let list: serde_json::Value = serde_json::from_str(&list).expect("JSON");
+    let first = format!("--timeline={}", list["timelines"][0]["id"].as_str().expect("an id"));
+    let mut server = start_restored(repo, &target.path().join("first"), &[]);
+    let begin = raised(&server).await;
+    let before_delete = |flags: &[&str]| {
+        backup("restore", repo, &[&["--dry-run", "--before-delete=key"], flags].concat())
     };
-    before_delete("whole").ok();
-    ["put key wanted", "del key", "put other x"].iter().for_each(|line| drop(ctl(&server, line)));
-    saved(repo, 2_000_000_006).await;
-    ctl(&server, "backup now");
+    assert_contains(before_delete(&[]).failure(1), "no deletion of the key key is known");
+    assert_contains(before_delete(&[&first]).err, "key was deleted by revision 3");
+    ["put key wanted", "del key"].iter().for_each(|line| drop(ctl(&server, line)));
     server.stop();
-    for file in fs::read_dir(repo).expect("lists").map(|entry| entry.expect("a file").path()) {
-        if file.to_string_lossy().contains("-after-2000000") {
-            fs::remove_file(file).expect("loses it");
-        }
-    }
-    assert!(before_delete("cut").failure(1).contains("a later deletion may be among"));
+    assert_contains(before_delete(&[]).err, format!("key was deleted by revision {}", begin + 2));
+    let backup_file = has_file(repo, &format!("-revision-{begin}.db.zst"));
+    fs::write(backup_file, "cut").expect("damages it");
+    assert_contains(before_delete(&[]).failure(1), "cannot be used");
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kelson_storage::Position;
 
 use super::catalog::Catalog;
-use super::deletion::{Deletion, missing_after};
+use super::deletion::{Deletion, Deletions};
 use super::file::{ChangeFile, distinct, reach};
 use super::point::RecoveryPoint;
 use super::times::{self, Span};
@@ -23,6 +23,9 @@ pub enum RecoveryPointError {
     /// The recovery point is in no backup, or it is not clear which one is meant.
     #[error("{0}")]
     Unknown(String),
+    /// `--before-delete` may mean any of these deletions.
+    #[error("{}", .0.list(|flags| flags.to_owned()))]
+    Several(Deletions),
 }
 
 /// Recovery points without a gap between them.
@@ -60,8 +63,6 @@ pub struct RecoveryPoints<'a> {
 struct Base<'a> {
     record: &'a Record,
     at: Position,
-    /// Its leases and users are those right after its revision.
-    is_at_revision: bool,
 }
 
 /// The backups and changes of one timeline, or of one chain of format version 1. Without a chain, such a backup is alone.
@@ -69,8 +70,6 @@ struct Base<'a> {
 struct Line<'a> {
     history: String,
     is_exact: bool,
-    /// The revision at which its timeline began, or one before that. Format version 1 has not noted it.
-    begins: Option<i64>,
     /// By ascending position.
     bases: Vec<Base<'a>>,
     /// By their first positions.
@@ -106,12 +105,13 @@ impl<'a> Line<'a> {
         })
     }
 
-    /// The state right after a revision. If no earlier backup leads there, that of a backup with this revision.
+    /// The state before the next revision, or the last one that is known of this revision.
     fn at_revision(&self, revision: i64) -> Option<RecoveryPoint<'a>> {
-        let mut same = self.bases.iter().filter(|base| base.at.revision == revision);
-        let is_right_after = same.clone().rfind(|base| base.is_at_revision);
-        let at = is_right_after.map_or(Position::at(revision), |base| base.at);
-        self.point(at).or_else(|| self.point(same.next()?.at))
+        let entry = if self.is_exact { u64::MAX } else { 0 };
+        self.point(Position { revision, entry }).or_else(|| {
+            let ends = self.runs().into_iter().map(|(_, reached, _)| reached);
+            self.point(ends.filter(|end| end.revision == revision).max()?)
+        })
     }
 
     /// The states at a time: several if the clock has shown it twice.
@@ -171,13 +171,8 @@ impl<'a> RecoveryPoints<'a> {
             let line = lines.entry(name.cloned().unwrap_or_else(|| record.name())).or_default();
             line.history = backup.map(|backup| backup.history.clone()).unwrap_or_default();
             line.is_exact = notes.is_some();
-            line.begins = notes.map(|notes| notes.history.first_revision());
             let at = backup.map_or(Position::at(record.revision), |backup| backup.position());
-            line.bases.push(Base {
-                record,
-                at,
-                is_at_revision: notes.is_none_or(|it| it.is_at_revision),
-            });
+            line.bases.push(Base { record, at });
         }
         for (name, line) in &mut lines {
             line.bases.sort_by_key(|base| (base.at, base.record.time));
@@ -367,70 +362,62 @@ impl<'a> RecoveryPoints<'a> {
         Err(missing(&time.to_string(), nearest.map(|near| format!("--to-time {near}"))))
     }
 
-    /// The state before the last deletion of a key, or before the last series of deletions of keys with
-    /// this prefix. Also returns a text about that deletion.
+    /// The state before the deletion of a key, or of keys with this prefix, and a text about that deletion. The
+    /// recovery points must be those of one timeline.
     ///
     /// # Errors
-    /// No such deletion is known, or the state before it.
+    /// There is no such deletion or more than one, or the state before it is not known.
     pub(crate) fn before_delete(
         &self,
         key: &[u8],
         is_prefix: bool,
     ) -> Result<(RecoveryPoint<'a>, String), RecoveryPointError> {
-        for (index, line) in self.lines.iter().enumerate().rev() {
-            let found = Deletion::find(self.repository.backend(), &line.files, key, is_prefix)?;
-            let Some(deletion) = found else { continue };
-            if deletion.is_hidden {
-                return Err(hidden(&deletion, key, is_prefix));
+        let timeline = self.lines.last().map_or("", |line| &line.history);
+        let files = Vec::from_iter(self.lines.iter().flat_map(|line| &line.files));
+        let (found, unread) = Deletion::find_all(self.repository.backend(), files, key, is_prefix)?;
+        let deletion = match &found[..] {
+            [] => {
+                return Err(unread.map_or_else(
+                    || no_deletion(timeline, key, is_prefix),
+                    |(_, error)| error.into(),
+                ));
             }
-            let entry = if line.is_exact { u64::MAX } else { 0 };
-            let Some(point) = line.point(Position { revision: deletion.first.0 - 1, entry }) else {
-                return Err(RecoveryPointError::Unknown(format!(
-                    "{deletion}, but no backup has the state before it: `kelson backup list` shows \
-                     the recovery windows"
-                )));
-            };
-            let runs = self.revisions(&line.history);
-            let has_gap = |later: &&Line<'a>| {
-                let begins = later.begins.or(later.bases.first().map(|base| base.at.revision));
-                later.history != line.history
-                    && missing_after(&self.revisions(&later.history), begins.unwrap_or(0)).is_some()
-            };
-            let doubt = if let Some(known) = missing_after(&runs, deletion.last.0) {
-                format!(
-                    "a later deletion may be among the changes that are missing after revision {known}"
-                )
-            } else if let Some(later) = self.lines[index + 1..].iter().find(has_gap) {
-                format!(
-                    "a later deletion may be among the changes that timeline {} lacks",
-                    later.history
-                )
-            } else if deletion.is_open && runs.iter().any(|run| run.1 < deletion.first.0) {
-                "the series may have begun before the changes that were read".to_owned()
-            } else if let Some(earlier) = deletion.earlier {
-                format!(
-                    "more were deleted just before, after --to-revision {}, and a key was made in between",
-                    earlier - 1
-                )
-            } else {
-                return Ok((point, deletion.to_string()));
-            };
-            let before = point.revision;
-            return Err(RecoveryPointError::Unknown(format!(
-                "{deletion}, but {doubt}: choose --to-revision {before}, or another recovery point"
-            )));
-        }
-        let kind = if is_prefix { "a key with the prefix" } else { "the key" };
-        let hint = match is_prefix {
-            false if key.ends_with(b"/") => ": did you mean --prefix?",
-            _ if key.starts_with(b"/registry/") => {
-                ": if it is encrypted at rest and still terminating, name the key and use --to-time"
+            [only] => only,
+            _ => {
+                return Err(RecoveryPointError::Several(Deletions {
+                    timeline: timeline.to_owned(),
+                    found,
+                }));
             }
-            false => "; for all keys that begin with it, add --prefix",
-            true => "",
         };
-        let key = key.escape_ascii();
-        Err(RecoveryPointError::Unknown(format!("no deletion of {kind} {key} is known{hint}")))
+        let before = deletion.first.0 - 1;
+        let ends = self.lines.iter().flat_map(Line::runs).map(|(_, reached, _)| reached.revision);
+        let begins = || self.lines.iter().flat_map(Line::runs).map(|(base, ..)| base.at.revision);
+        let gaps =
+            ends.filter(|end| begins().any(|begin| begin > *end) && !self.has_revision(end + 1));
+        let missing = gaps
+            .chain(unread.map(|(last, _)| last - 1))
+            .filter(|after| *after >= deletion.last.0)
+            .min();
+        let point = self.lines.iter().rev().find_map(|line| line.at_revision(before));
+        let doubt = match (point, missing) {
+            _ if deletion.is_hidden => {
+                "encryption at rest hides when its deletion began: choose a time before that with --to-time".to_owned()
+            }
+            (None, _) => "no backup has the state before it: `kelson backup list` shows the recovery windows".to_owned(),
+            (_, Some(after)) => format!(
+                "a later deletion may be among the changes that are missing after revision {after}: choose \
+                 --to-revision {before}, or another recovery point"
+            ),
+            (Some(point), None) => return Ok((point, deletion.to_string())),
+        };
+        Err(RecoveryPointError::Unknown(format!("{deletion}, but {doubt}")))
+    }
+
+    /// Whether the change log has the rows of a revision.
+    fn has_revision(&self, revision: i64) -> bool {
+        let mut files = self.lines.iter().flat_map(|line| &line.files);
+        files.any(|file| file.from.revision < revision && revision <= file.to.revision)
     }
 
     fn line_of(&self, point: &RecoveryPoint<'_>) -> Option<&Line<'a>> {
@@ -465,15 +452,6 @@ impl<'a> RecoveryPoints<'a> {
         let entry = same.or_else(|| entries.iter().find(|entry| entry.revision > point.revision));
         Ok(entry.and_then(|entry| entry.utc()).unwrap_or(file.last_time()).max(point.base.time))
     }
-
-    /// The first and the last revision of each range of a timeline, in their order.
-    fn revisions(&self, timeline: &str) -> Vec<(i64, i64)> {
-        let own = self.lines.iter().filter(|line| line.history == timeline).flat_map(Line::runs);
-        let mut runs =
-            Vec::from_iter(own.map(|(base, reached, _)| (base.at.revision, reached.revision)));
-        runs.sort_unstable();
-        runs
-    }
 }
 
 /// Cuts spans to a range, and joins those that touch.
@@ -491,17 +469,18 @@ fn within(mut spans: Vec<Span>, (begin, end): Span) -> Vec<(UtcTime, UtcTime)> {
     cut.filter(|(first, last)| first <= last).filter_map(times).collect()
 }
 
-fn hidden(deletion: &Deletion, key: &[u8], is_prefix: bool) -> RecoveryPointError {
-    let (first, time) = deletion.first;
-    // A recovery point may have the changes of a second or two after its time.
-    let time = time.and_then(|time| UtcTime::from_seconds(time.seconds().saturating_sub(3)));
-    let time = time.map_or("TIME".to_owned(), |time| time.to_string());
-    let prefix = if is_prefix { " --prefix" } else { "" };
+fn no_deletion(timeline: &str, key: &[u8], is_prefix: bool) -> RecoveryPointError {
+    let kind = if is_prefix { "a key with the prefix" } else { "the key" };
+    let hint = match is_prefix {
+        false if key.ends_with(b"/") => ": did you mean --prefix?",
+        _ if key.starts_with(b"/registry/") => {
+            ": if it is encrypted at rest and still terminating, name the key and use --to-time"
+        }
+        false => "; for all keys that begin with it, add --prefix",
+        true => "",
+    };
     RecoveryPointError::Unknown(format!(
-        "{deletion}, but encryption at rest hides when its deletion began. Choose a time before that. By its \
-         last changes, this may be one: --to-time {time}, or exactly --to-revision {}. Give restore-keys the \
-         key as well: {}{prefix}",
-        first - 1,
+        "no deletion of {kind} {} is known{hint}\nOnly timeline {timeline} was searched; --timeline names an earlier one.",
         key.escape_ascii()
     ))
 }

@@ -1,8 +1,5 @@
 //! Recovery points, on files of changes that are made up for them.
 
-use kelson_api::Message;
-use kelson_api::mvccpb::KeyValue;
-
 use super::super::block::tests::block;
 use super::super::file::tests::{X, Y, file};
 use super::*;
@@ -40,8 +37,8 @@ fn points_of<'a>(repository: &'a Repository, backups: &'a [Found]) -> RecoveryPo
 fn a_recovery_point_is_found_by_revision_time_and_deletion() {
     let dir = tempfile::tempdir().expect("a directory");
     let repository = at(dir.path());
-    save(&repository, 10, 20, X, &[15]);
-    save(&repository, 10, 25, X, &[15, 22]);
+    save(&repository, 10, 22, X, &[22]);
+    save(&repository, 10, 25, X, &[22]);
     save(&repository, 25, 30, X, &[]);
     let backups = [found(10, X), found(24, X)];
     let points = points_of(&repository, &backups);
@@ -61,74 +58,42 @@ fn a_recovery_point_is_found_by_revision_time_and_deletion() {
     assert_eq!(ranges, [((time(10), 10), (time(30), 30))]);
 }
 
+/// A guess between two deletions once restored outdated values, or one key out of fifty.
 #[test]
-fn deletions_of_a_prefix_count_as_one_until_a_pause_or_a_new_key() {
-    let find = |changes: &[(i64, &str)]| {
+fn several_deletions_are_listed_with_their_commands() {
+    let refusal = |deletions: &[i64]| {
         let dir = tempfile::tempdir().expect("a directory");
         let repository = at(dir.path());
-        // Two leaders have saved revisions 181 to 190.
-        for (after, last) in [(10, 190), (180, 200)] {
-            let mut block = block(after, last, "other");
-            for (revision, change) in changes {
-                let Some(row) = block.rows.iter_mut().find(|row| row.revision == *revision) else {
-                    continue;
-                };
-                let key = format!(
-                    "shop/{}",
-                    change.strip_prefix("made ").map_or(revision.to_string(), str::to_owned)
-                )
-                .into();
-                let version = i64::from(change.starts_with("made"));
-                row.kv = KeyValue { key, version, ..KeyValue::default() }.encode_to_vec().into();
-                row.tombstone = change.starts_with("deleted");
-                if *change == "deleted with another" {
-                    let other = row.clone();
-                    block
-                        .rows
-                        .insert(block.rows.partition_point(|row| row.revision < *revision), other);
-                }
-            }
-            let file = file(time(after), (after, last), X);
-            repository
-                .backend()
-                .write(&file.name(), &block.compress().expect("packs"))
-                .expect("writes");
-        }
+        save(&repository, 10, 200, X, deletions);
         let backups = [found(10, X)];
-        let points = points_of(&repository, &backups);
-        let found = points.before_delete(b"shop/", true);
-        found.map(|(point, text)| (point.revision, text)).map_err(|error| error.to_string())
+        points_of(&repository, &backups).before_delete(b"", true).expect_err("several").to_string()
     };
-    let before = |changes: &[(i64, &str)]| find(changes).expect("it was deleted");
-    let deleted = |revision| (revision, "deleted");
-    let (revision, text) =
-        before(&[deleted(20), deleted(130), (150, "changed"), deleted(185), deleted(195)]);
-    assert_eq!(revision, 129, "{text}");
-    assert!(text.contains(", and 2 more with the prefix since revision 130 at "), "{text}");
-    assert!(before(&[(170, "deleted with another")]).1.contains(", and 1 more"));
-    assert_eq!(before(&[deleted(170), (175, "made 170"), deleted(185), deleted(195)]).0, 184);
-    assert_eq!(before(&[deleted(20), (175, "made"), deleted(185)]).0, 184);
-    let part = find(&[deleted(160), deleted(170), (175, "made 170"), deleted(185)])
-        .expect_err("160 would stay lost");
-    assert!(part.contains("--to-revision 159") && part.contains("--to-revision 184"), "{part}");
-    assert_eq!(before(&[deleted(170), deleted(185), (195, "made")]).0, 169);
+    let two = refusal(&[20, 130]);
+    assert!(two.starts_with("2 deletions fit"), "{two}");
+    for revision in [20, 130] {
+        let lines =
+            format!("{}: 1 key, k\n    --timeline= --to-revision={}", time(revision), revision - 1);
+        assert!(two.contains(&lines), "{two}");
+    }
+    let many = refusal(&Vec::from_iter(11..=200));
+    assert!(many.starts_with("190 deletions fit") && many.lines().count() == 41, "{many}");
 }
 
 #[test]
-fn a_deletion_beside_a_gap_is_a_question() {
-    let before = |later: &[i64], is_prefix| {
+fn a_deletion_before_a_gap_is_a_question() {
+    let before = |earlier: &[i64], later: &[i64]| {
         let dir = tempfile::tempdir().expect("a directory");
         let repository = at(dir.path());
-        save(&repository, 10, 20, X, &[19]);
+        save(&repository, 10, 20, X, earlier);
         save(&repository, 30, 40, Y, later);
         let backups = [found(10, X), found(30, Y)];
         let points = points_of(&repository, &backups);
-        let found = points.before_delete(b"k", is_prefix);
+        let found = points.before_delete(b"k", false);
         found.map(|(point, _)| point.revision).map_err(|error| error.to_string())
     };
-    assert!(before(&[], false).expect_err("a doubt").contains("missing after revision 20"));
-    assert!(before(&[31, 32], true).expect_err("a doubt").contains("may have begun before"));
-    assert_eq!((before(&[31, 32], false), before(&[35], true)), (Ok(31), Ok(34)));
+    assert!(before(&[19], &[]).expect_err("a doubt").contains("missing after revision 20"));
+    assert!(before(&[19], &[35]).expect_err("two").starts_with("2 deletions"));
+    assert_eq!(before(&[], &[35]), Ok(34));
 }
 
 #[test]

@@ -95,6 +95,15 @@ groups:
         annotations:
           summary: The changes of {{ $labels.job }} were saved {{ $value | humanizeDuration }} ago for the last time.
           description: Later moments cannot be restored. The log of the leader says why it cannot save them.
+      - alert: etcdBackupsStopped
+        expr: >-
+          max by (job) (kelson_backups_expected{job=~".*etcd.*"}) == 1
+          unless on (job) kelson_backup_interval_seconds{job=~".*etcd.*"}
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.job }} has made backups before, but no member has --backup-to any more."
+          description: Give the members that flag again. If no backups are wanted, run kelson backup off.
       - alert: etcdRollbackWindowGivenUp
         expr: kelson_rollback_given_up{job=~".*etcd.*"} == 1
         labels: { severity: warning }

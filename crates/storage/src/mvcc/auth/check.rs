@@ -81,6 +81,7 @@ impl PermissionCheck<'_> {
             Op::LeaseCheckpoint(_)
             | Op::MembersChange(_)
             | Op::MemberPublish(_)
+            | Op::RaiseRevision(_)
             | Op::ClusterVersionSet(_) => self.require_root(),
         }
     }

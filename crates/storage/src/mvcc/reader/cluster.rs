@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kelson_api::etcdserverpb::{AlarmMember, AlarmType, Member};
 
 use super::Reader;
-use crate::base::types::{ETCD_MARK, LogId, RESTORE_MARK};
+use crate::base::types::{BACKUPS_MARK, ETCD_MARK, LogId, RESTORE_MARK};
 
 impl Reader {
     /// All active alarms.
@@ -25,6 +25,11 @@ impl Reader {
     /// The revision at which the cluster was restored. Earlier versions and etcd do not record it.
     pub fn restored_at(&self) -> Option<i64> {
         Some(i64::from_be_bytes(self.storage_uuid(RESTORE_MARK)?[..].try_into().ok()?))
+    }
+
+    /// Whether the cluster has made a backup, and nobody has turned backups off since.
+    pub fn expects_backups(&self) -> bool {
+        self.storage_uuid(BACKUPS_MARK).is_some()
     }
 
     /// Whether the state comes from a restore or from an etcd, or was ever shared with one.

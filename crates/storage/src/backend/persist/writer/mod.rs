@@ -306,7 +306,7 @@ impl<D: DurableLog> StateWriter<D> {
             self.applied = last.id;
             self.chain = last.chain;
         }
-        self.revision = newest_revision(&deltas).unwrap_or(self.revision);
+        self.revision = revision_after(self.revision, &deltas);
         let bytes: usize = deltas.iter().map(cost).sum();
         self.delta_bytes += deltas.iter().map(disk_cost).sum::<u64>();
         let lens = deltas.iter().flat_map(|delta| &delta.rows).map(|row| row.kv.len());
@@ -389,7 +389,7 @@ impl<D: DurableLog> StateWriter<D> {
             queued.last().map_or((self.applied, self.chain), |last| (last.id, last.chain));
         tables.applied = applied;
         tables.chain = Some(chain);
-        Ok((tables, newest_revision(queued).unwrap_or(self.revision)))
+        Ok((tables, revision_after(self.revision, queued)))
     }
 
     /// Removes the rows of one slice.
@@ -509,7 +509,13 @@ impl<D: DurableLog> StateWriter<D> {
     }
 }
 
-/// The revision of the last row in these deltas.
-fn newest_revision(deltas: &[Delta]) -> Option<i64> {
-    deltas.iter().rev().find_map(|delta| delta.rows.last()).map(|row| row.key.main)
+/// The revision after these deltas. As at a start, a compaction beyond the last row counts: it has raised the revision.
+fn revision_after(before: i64, deltas: &[Delta]) -> i64 {
+    let rows = deltas.iter().filter_map(|delta| delta.rows.last()).map(|row| row.key.main);
+    let changes = deltas.iter().flat_map(|delta| &delta.meta);
+    let compactions = changes.filter_map(|change| match change {
+        MetaChange::ScheduledCompaction(revision) => Some(*revision),
+        _ => None,
+    });
+    rows.chain(compactions).fold(before, i64::max)
 }
