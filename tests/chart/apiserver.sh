@@ -52,9 +52,11 @@ upgrade --set stopped=true
 kubectl patch statefulset etcd --subresource=status --patch='{"status": {"replicas": 0}}'
 upgrade --set stopped=true,survivor=etcd-1
 kubectl get job etcd-1-recover
-upgrade --set 'stopped=true,restore={--latest},storage.directory=restored'
-kubectl get job etcd-{0,1,2}-restore
-upgrade --set storage.directory=restored
+refuses "set storage.directory=data" upgrade --set 'stopped=true,restore={--latest},storage.directory=restored'
+upgrade --set 'stopped=true,restore={--latest}'
+[ "$(kubectl get job --selector=app=etcd-restore --output=name | wc -l)" = 3 ] || fail "the Jobs of the restore"
+upgrade
+kubectl get persistentvolumeclaim data-etcd-{0,1,2}
 [ "$(kubectl get statefulset etcd --output='jsonpath={.spec.replicas}')" = 3 ] || fail "the members stay stopped"
 
 echo "The objects of all values are accepted."

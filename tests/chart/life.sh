@@ -112,9 +112,12 @@ echo "The Jobs restore the cluster, with its users."
 inside etcd-0 kelson del shop/second
 inside etcd-0 kelson put later yes
 for pod in etcd-{0,1,2}; do stop TERM $pod; done
-upgrade --set 'stopped=true,storage.directory=restored,restore={--before-delete=shop/second}'
-for job in etcd-{0,1,2}-restore; do run_job $job; done
-upgrade --set storage.directory=restored
+upgrade --set 'stopped=true,restore={--before-delete=shop/second}'
+for job in etcd-{0,1,2}-restore-1; do run_job $job; done
+echo "A rollback to that release restores nothing again."
+inside etcd-0-restore-1 &>again.log && fail "the Job has run twice"
+grep 'an earlier restore has used this name' again.log
+upgrade
 start etcd-0 etcd-1 etcd-2
 has etcd-2 shop/second milk
 has etcd-2 later ""

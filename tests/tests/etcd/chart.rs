@@ -101,7 +101,7 @@ mod slow {
         }
         let setting = match (name, schema["type"].as_str()) {
             _ if ["global", "enabled"].contains(&path) => return,
-            ("stopped", _) => "true",
+            ("stopped" | "ignoreBackups", _) => "true",
             ("imagePullPolicy", _) => r#""Never""#,
             ("zones" | "nodes", _) => r#""ScheduleAnyway""#,
             ("size", _) => r#""1Ti""#,

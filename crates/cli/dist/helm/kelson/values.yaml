@@ -36,8 +36,8 @@ storage:
   size: 8Gi
   # Empty means the default class.
   className: ""
-  # The data directory on each volume.
-  directory: data
+  # The data directory on each volume. Only a cluster that an earlier chart has restored has another one, and keeps it.
+  # directory: data
 
 # Kelson uses three quarters of limits.memory: see docs/LIMITS.md. Kubernetes also requests that limit.
 resources:
@@ -70,6 +70,8 @@ stopped: false
 restore: []
 # The pod whose data go on after a loss of quorum, such as etcd-0. README.md has the steps.
 survivor: ""
+# The survivor goes on although the backups have later writes, or cannot be read.
+ignoreBackups: false
 
 # Only members reach the peer port.
 networkPolicy:

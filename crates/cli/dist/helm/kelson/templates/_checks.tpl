@@ -25,6 +25,7 @@
   (list "backup.s3." $values.backup.s3 (list "endpoint" "region" "credentialsSecret" "caSecret") $values.backup.s3.url "backup.s3.url")
   (list "backup." $values.backup (list "interval" "keep" "keySecret") $hasRepository $repository)
   (list "" $values (list "restore") $hasRepository $repository)
+  (list "" $values (list "ignoreBackups") $values.survivor "survivor")
   (list "" $values (list "restore" "survivor") $values.stopped "stopped=true") }}
 {{- range $need := $needs }}
 {{- range $name := index $need 2 }}
@@ -66,6 +67,11 @@
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $fullName }}
 {{- if and (or $values.restore $values.survivor) .status.replicas }}
 {{- fail "restore and survivor need members that have stopped: upgrade with only stopped=true first, and wait until the pods are gone" }}
+{{- end }}
+{{- range (first .spec.template.spec.containers).command }}
+{{- if and (hasPrefix "--data-dir=" .) (ne . (print "--data-dir=" (include "kelson.dataDir" $))) }}
+{{- fail (printf "the members have %s, and another directory would have other data or none: set storage.directory=%s. A restore needs no new directory" . (base .)) }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

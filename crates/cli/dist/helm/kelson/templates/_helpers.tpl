@@ -20,6 +20,32 @@
 {{- join "," $members }}
 {{- end }}
 
+{{- define "kelson.dataDir" -}}
+/var/lib/etcd/{{ .Values.storage.directory | default "data" }}
+{{- end }}
+
+{{/* The spec of a member's claim. */}}
+{{- define "kelson.claim" -}}
+accessModes: [ReadWriteOnce]
+{{- with .Values.storage.className }}
+storageClassName: {{ quote . }}
+{{- end }}
+resources:
+  requests: { storage: {{ .Values.storage.size }} }
+{{- end }}
+
+{{/* The variables of a Job that reads the repository. */}}
+{{- define "kelson.repositoryEnv" -}}
+{{- with .Values.backup.s3.credentialsSecret }}
+envFrom:
+  - secretRef: { name: {{ quote . }} }
+{{- end }}
+{{- with .Values.extraEnv }}
+env:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
 {{/* Empty without backups. */}}
 {{- define "kelson.repository" -}}
 {{ if .Values.backup.existingClaim }}/backups{{ else }}{{ .Values.backup.s3.url }}{{ end }}
@@ -44,7 +70,7 @@
 {{/* The flags of a member without extraArgs, as a YAML list. */}}
 {{- define "kelson.flags" -}}
 - --name=$(NAME)
-- --data-dir=/var/lib/etcd/{{ .Values.storage.directory }}
+- --data-dir={{ include "kelson.dataDir" . }}
 - --listen-client-urls=https://0.0.0.0:2379
 # OpenSSL accepts a wildcard only before two or more labels.
 - --advertise-client-urls=https://$(NAME).{{ include "kelson.name" . }}-members.{{ .Release.Namespace }}.svc:2379

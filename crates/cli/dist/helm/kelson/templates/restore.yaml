@@ -2,11 +2,23 @@
 {{- $name := include "kelson.name" . }}
 {{- range until (int .Values.replicas) }}
 {{- $member := printf "%s-%d" $name . }}
+{{- if not (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (print "data-" $member)) }}
+---
+# A StatefulSet without pods makes no claims.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: data-{{ $member }}
+  labels: { app: {{ $name }} }
+  annotations: { helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: Prune=false }
+spec:
+  {{- include "kelson.claim" $ | nindent 2 }}
+{{- end }}
 ---
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ $member }}-restore
+  name: {{ $member }}-restore-{{ $.Release.Revision }}
   labels: { app: {{ $name }}-restore }
 spec:
   backoffLimit: 0
@@ -19,21 +31,16 @@ spec:
       containers:
         - name: restore
           {{- include "kelson.container" $ | nindent 10 }}
-          {{- with $.Values.backup.s3.credentialsSecret }}
-          envFrom:
-            - secretRef: { name: {{ quote . }} }
-          {{- end }}
-          {{- with $.Values.extraEnv }}
-          env:
-            {{- toYaml . | nindent 12 }}
-          {{- end }}
+          {{- with include "kelson.repositoryEnv" $ }}{{ trim . | nindent 10 }}{{ end }}
           command:
             - /usr/local/bin/etcd
             - backup
             - restore
             - {{ print "--from=" (include "kelson.repository" $) | quote }}
             - --name={{ $member }}
-            - --data-dir=/var/lib/etcd/{{ $.Values.storage.directory }}
+            - --data-dir={{ include "kelson.dataDir" $ }}
+            # A rollback to this release runs the Job again, which then fails, because this name is taken.
+            - --replace=release-{{ $.Release.Revision }}
             - --initial-advertise-peer-urls=https://{{ $member }}.{{ $name }}-members:2380
             - --initial-cluster={{ include "kelson.initialCluster" $ }}
             {{- with include "kelson.repositoryFlags" $ }}{{ trim . | nindent 12 }}{{ end }}
