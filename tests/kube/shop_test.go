@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -45,11 +46,22 @@ type shop struct {
 	backups         string
 	stopControllers func()
 	probes          int
+	managers        int
+	managerFlags    []string
+}
+
+// withQuickElection runs one controller manager with a short Lease, so that a pause takes less time.
+func withQuickElection(s *shop) {
+	s.managers = 1
+	s.managerFlags = []string{"--leader-elect-lease-duration=8s", "--leader-elect-renew-deadline=6s", "--leader-elect-retry-period=1s"}
 }
 
 // newShop takes the resources that are encrypted at rest.
-func newShop(t *testing.T, store, encrypted string) *shop {
-	s := &shop{t: t, backups: t.TempDir()}
+func newShop(t *testing.T, store, encrypted string, setups ...func(*shop)) *shop {
+	s := &shop{t: t, backups: t.TempDir(), managers: 2}
+	for _, setup := range setups {
+		setup(s)
+	}
 	s.world = newWorld(t, 1, plain, func(w *world) {
 		// With small transactions, a kill can come between two of them.
 		w.members[0].flags = []string{"--max-txn-ops=3"}
@@ -73,6 +85,8 @@ func newShop(t *testing.T, store, encrypted string) *shop {
 		_, err := s.dynamic.Resource(widgets).List(ctx, metav1.ListOptions{})
 		return err
 	})
+	// An undo takes only encryption keys that another object shows to be in use.
+	s.create("default", "Secret", "unrelated", "", "")
 	s.startControllers()
 	t.Cleanup(keepDoing(s.operate, s.readyPods))
 	t.Cleanup(func() { s.stopControllers() })
@@ -99,7 +113,7 @@ func keepDoing(works ...func(context.Context)) func() {
 	return func() { cancel(); running.Wait() }
 }
 
-// startControllers runs two controller managers, and restarts each when it exits, as a kubelet does.
+// startControllers runs the controller managers, and restarts each when it exits, as a kubelet does.
 func (s *shop) startControllers() {
 	config := writeFile(s.t, s.world, "kubeconfig", `{"apiVersion": "v1", "kind": "Config", "current-context": "c",
 		"clusters": [{"name": "c", "cluster": {"server": %q, "certificate-authority": %q}}],
@@ -107,8 +121,8 @@ func (s *shop) startControllers() {
 		"contexts": [{"name": "c", "context": {"cluster": "c", "user": "c"}}]}`, s.config.Host, s.pki.caFile, adminToken)
 	program := binary(s.t, "KUBE_CONTROLLER_MANAGER_BIN", "")
 	manage := func(ctx context.Context) {
-		manager, err := launch(filepath.Join(s.dir, "controllers.log"), program, "--kubeconfig="+config, "--secure-port=0",
-			"--kube-api-qps=200", "--root-ca-file="+s.pki.caFile, "--flex-volume-plugin-dir="+filepath.Join(s.dir, "plugins"))
+		manager, err := launch(filepath.Join(s.dir, "controllers.log"), program, append([]string{"--kubeconfig=" + config, "--secure-port=0",
+			"--kube-api-qps=200", "--root-ca-file=" + s.pki.caFile, "--flex-volume-plugin-dir=" + filepath.Join(s.dir, "plugins")}, s.managerFlags...)...)
 		if err != nil {
 			s.t.Error(err)
 			return
@@ -119,7 +133,7 @@ func (s *shop) startControllers() {
 			manager.kill()
 		}
 	}
-	s.stopControllers = keepDoing(manage, manage)
+	s.stopControllers = keepDoing(slices.Repeat([]func(context.Context){manage}, s.managers)...)
 }
 
 // awaitControllers returns when the garbage collector works, and has had time for all that it knows.

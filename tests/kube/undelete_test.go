@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -52,7 +53,7 @@ func TestUndeleteObjects(t *testing.T) {
 	}
 	list := s.undo()
 	for _, name := range []string{"widget.test.example.com/main", "statefulset/db", "service/web"} {
-		if !strings.Contains(list, "kelson undo -n shop "+name+" --to-revision") {
+		if !strings.Contains(list, "kelson undo -n shop "+name+" --since") {
 			t.Fatalf("the list lacks %s", name)
 		}
 	}
@@ -82,7 +83,9 @@ func TestUndeleteObjects(t *testing.T) {
 
 	s.patch("shop", "StatefulSet", "db", `{"spec": {"replicas": 0}}`)
 	eventually(t, "the claims are gone", func(ctx context.Context) error { return s.hasKeys(ctx, "persistentvolumeclaims/shop/", 0) })
-	s.undo("-n", "shop", "sts/db", "--to-time="+before)
+	// The StatefulSet alone would get empty claims.
+	_, advice, _ := strings.Cut(s.run(false, "undo", "-n", "shop", "sts/db", "--to-time="+before), "restore them with it: ")
+	s.run(true, printedWords(advice)...)
 	eventually(t, "the pods are back", s.hasRolled("shop", "db", "second"))
 	eventually(t, "the claims have their volumes", s.claimsAreBound("shop"))
 }
@@ -125,7 +128,7 @@ func (s *shop) undoNamespace(source string, isKilled bool) {
 	if !strings.Contains(plan, "restore  statefulset "+namespace+"/db\n") || !strings.Contains(plan, "would pause") {
 		t.Fatal("the plan lacks the StatefulSet or the pause")
 	}
-	must(t, s.hasKeys(background(), "pods/"+namespace+"/", 0), "the dry run has written")
+	must(t, s.hasKeys(background(), "replicasets/"+namespace+"/", 0), "the dry run has written")
 	if isKilled {
 		s.interrupt(namespace, words)
 	}
@@ -136,19 +139,19 @@ func (s *shop) undoNamespace(source string, isKilled bool) {
 	}
 }
 
-// interrupt kills the command when some pods are back without their owners, and lets the controllers find them.
+// interrupt kills the command when some ReplicaSets are back without their owners, and lets the controllers find them.
 func (s *shop) interrupt(namespace string, words []string) {
 	t := s.t
 	ctx, cancel := context.WithTimeout(background(), patience)
 	defer cancel()
-	pods := s.etcd.Watch(ctx, "/registry/pods/"+namespace+"/", clientv3.WithPrefix(), clientv3.WithFilterDelete())
+	sets := s.etcd.Watch(ctx, "/registry/replicasets/"+namespace+"/", clientv3.WithPrefix(), clientv3.WithFilterDelete())
 	command := s.command(append([]string{"undo"}, words...)...)
 	must(t, command.Start(), "start the undo")
-	written := <-pods
+	written := <-sets
 	must(t, command.Process.Kill(), "kill it")
 	_ = command.Wait()
 	if len(written.Events) == 0 {
-		t.Fatal("it has written no pod")
+		t.Fatal("it has written no ReplicaSet")
 	}
 	must(t, s.hasKeys(background(), "namespaces/"+namespace, 0), "it was killed before its end")
 	s.awaitControllers()
@@ -166,11 +169,16 @@ func (s *shop) deleteNamespace(name string) {
 // use scales, relabels and rolls each workload. Nothing else may be deleted or recreated.
 func (s *shop) use(namespace string, want map[string]types.UID) {
 	t := s.t
+	isGenerated := func(name string, _ types.UID) bool {
+		return regexp.MustCompile("^Pod/|^EndpointSlice/|/kube-root-ca").MatchString(name)
+	}
+	maps.DeleteFunc(want, isGenerated)
 	check := func(step string, mayBeNew string) {
 		t.Helper()
 		s.awaitControllers()
 		found, err := s.objects(namespace)
 		must(t, err, "list the objects")
+		maps.DeleteFunc(found, isGenerated)
 		maps.DeleteFunc(found, func(name string, _ types.UID) bool {
 			_, isOld := want[name]
 			return !isOld && regexp.MustCompile(mayBeNew).MatchString(name)
@@ -181,22 +189,22 @@ func (s *shop) use(namespace string, want map[string]types.UID) {
 		eventually(t, "the claims have their volumes", s.claimsAreBound(namespace))
 	}
 	check("the undo", "^$")
+	eventually(t, "the controllers have made the pods", func(ctx context.Context) error { return s.hasKeys(ctx, "pods/"+namespace+"/", 7) })
 
 	s.patch(namespace, "Deployment", "web", `{"spec": {"replicas": 4}}`)
 	s.patch(namespace, "Deployment", "operated", `{"spec": {"replicas": 2}}`)
 	s.patch(namespace, "StatefulSet", "db", `{"spec": {"replicas": 3}}`)
 	s.patch(namespace, "Job", "report", `{"spec": {"parallelism": 2}}`)
 	eventually(t, "there are more pods", func(ctx context.Context) error { return s.hasKeys(ctx, "pods/"+namespace+"/", 11) })
-	const scaled = "^Pod/|^PersistentVolumeClaim/data-db-2$"
+	const scaled = "^PersistentVolumeClaim/data-db-2$"
 	check("scaling", scaled)
 
-	isTakenOut := false
+	pods, err := s.clients.CoreV1().Pods(namespace).List(background(), metav1.ListOptions{LabelSelector: "app=web"})
+	must(t, err, "list the pods")
+	s.patch(namespace, "Pod", pods.Items[0].Name, `{"metadata": {"labels": {"app": "debug"}}}`)
 	for name := range want {
 		kind, name, _ := strings.Cut(name, "/")
-		if kind == "Pod" && strings.HasPrefix(name, "web-") && !isTakenOut {
-			s.patch(namespace, kind, name, `{"metadata": {"labels": {"app": "debug"}}}`)
-			isTakenOut = true
-		} else if kind != "Namespace" && kind != "ControllerRevision" && kind != "EndpointSlice" && kind != "Secret" {
+		if kind != "Namespace" && kind != "ControllerRevision" && kind != "Secret" {
 			// An encrypted Secret that changes after a compaction could not be told from a new one.
 			s.patch(namespace, kind, name, `{"metadata": {"labels": {"seen": "yes"}}}`)
 		}
@@ -208,9 +216,6 @@ func (s *shop) use(namespace string, want map[string]types.UID) {
 		s.patch(namespace, workload[0], workload[1], `{"spec": {"template": {"spec": {"containers": [{"name": "c", "image": "second"}]}}}}`)
 		eventually(t, workload[1]+" is rolled", s.hasRolled(namespace, workload[1], "second"))
 	}
-	maps.DeleteFunc(want, func(name string, _ types.UID) bool {
-		return strings.HasPrefix(name, "Pod/") && !strings.HasPrefix(name, "Pod/report-")
-	})
 	check("rolling", scaled+"|^ReplicaSet/|^ControllerRevision/")
 }
 
@@ -230,6 +235,14 @@ func (s *shop) hasRolled(namespace, app, image string) func(context.Context) err
 		}
 		return nil
 	}
+}
+
+// printedWords returns the arguments of the command on the first line of a text. None of them has a space.
+func printedWords(text string) []string {
+	line, _, _ := strings.Cut(text, "\n")
+	words := strings.Fields(strings.ReplaceAll(line, "'", ""))[1:]
+	// shop.command adds the endpoints.
+	return slices.DeleteFunc(words, func(word string) bool { return strings.HasPrefix(word, "--endpoints=") })
 }
 
 func (s *shop) command(words ...string) *exec.Cmd {

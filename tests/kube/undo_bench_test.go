@@ -21,8 +21,9 @@ import (
 	"k8s.io/client-go/kubernetes/scheme"
 )
 
-// BenchmarkUndo lists and undoes the deletion of one namespace in 150, from each source. The pods have 5 kB. There are
-// no controllers, so the times lack the wait for the Lease. ETCD_BIN names a store in place of Kelson.
+// BenchmarkUndo lists and undoes the deletion of one namespace in 150, from each source. The pods have 5 kB. Those
+// of that namespace have no owners, so all are written. There are no controllers, so the times lack the wait for the Lease.
+// ETCD_BIN names a store in place of Kelson.
 func BenchmarkUndo(b *testing.B) {
 	for _, pods := range []int{15_000, 150_000} {
 		b.Run(fmt.Sprint(pods), func(b *testing.B) { benchmarkUndo(b, pods) })
@@ -74,6 +75,9 @@ func benchmarkUndo(b *testing.B, pods int) {
 			var ops []clientv3.Op
 			for i := first; i < first+100; i++ {
 				pod := benchmarkPod(name, i)
+				if name == "team-7" {
+					pod.OwnerReferences = nil
+				}
 				ops = append(ops, put("pods/"+name+"/"+pod.Name, pod))
 			}
 			commit(ops...)
