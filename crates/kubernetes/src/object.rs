@@ -244,6 +244,10 @@ impl Object {
                     "endpointslice-controller.k8s.io" | "endpointslicemirroring-controller.k8s.io"
                 );
             }
+            (version, "APIService") if version.starts_with("apiregistration.") => {
+                self.is_generated =
+                    labels()?.contains_key("kube-aggregator.kubernetes.io/automanaged");
+            }
             ("batch/v1", "Job") => {
                 let conditions = object.child(STATUS)?.read::<JobStatus>()?.conditions;
                 let mut met = conditions.iter().filter(|it| it.status == "True");
