@@ -2,7 +2,7 @@
 //! of Kubernetes begins with the put that marks the object, or its namespace, as terminating.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
 use bytes::Bytes;
@@ -32,8 +32,8 @@ pub(super) struct Deletion {
     pub(super) first: At,
     /// Where it ended, or the last that is known of it.
     pub(super) last: At,
-    /// A change that cannot be read may have begun it earlier.
-    pub(super) is_hidden: bool,
+    /// The last change before it, if that cannot be read and may have begun it.
+    pub(super) hidden: Option<At>,
     has_ended: bool,
     /// One of its keys.
     key: Bytes,
@@ -54,8 +54,8 @@ struct Search {
     found: BTreeMap<i64, Deletion>,
     /// The objects that are terminating, each with the put that has marked it.
     terminating: HashMap<Vec<u8>, At>,
-    /// The objects whose last change is encrypted at rest.
-    opaque: HashSet<Vec<u8>>,
+    /// The objects whose last change is encrypted at rest, each with that change.
+    opaque: HashMap<Vec<u8>, At>,
     /// All revisions up to here have been read. Two leaders may have saved the same ones.
     read: i64,
 }
@@ -92,7 +92,7 @@ impl Search {
             false => _ = self.terminating.remove(&kv.key[..]),
         }
         match value == Value::Opaque && kv.version > 1 {
-            true => self.opaque.insert(kv.key.to_vec()),
+            true => self.opaque.insert(kv.key.to_vec(), at),
             false => self.opaque.remove(&kv.key[..]),
         };
     }
@@ -102,12 +102,12 @@ impl Search {
         let keys = std::iter::once(key).chain(namespace.as_ref().map(String::as_bytes));
         let first = keys.filter_map(|key| self.terminating.get(key).copied()).fold(at, At::min);
         let key = Bytes::copy_from_slice(key);
-        let is_hidden = first == at && self.opaque.contains(&key[..]);
-        let deletion = Deletion { first, last: at, is_hidden, has_ended, key, count: 0 };
+        let hidden = self.opaque.get(&key[..]).copied().filter(|_| first == at);
+        let deletion = Deletion { first, last: at, hidden, has_ended, key, count: 0 };
         let deletion = self.found.entry(first.0).or_insert(deletion);
         deletion.count += 1;
         deletion.last = deletion.last.max(at);
-        deletion.is_hidden |= is_hidden;
+        deletion.hidden = deletion.hidden.into_iter().chain(hidden).min();
     }
 }
 
@@ -140,6 +140,19 @@ impl Deletion {
         unfinished.into_iter().for_each(|(key, at)| search.add(&key, at, false));
         Ok((search.found.into_values().collect(), unread))
     }
+}
+
+/// What to do about a deletion that may have begun with this change, which cannot be read.
+pub(super) fn advice_if_hidden((revision, time): At) -> String {
+    // A recovery point may have the changes of a second or two after its time.
+    let earlier = time.and_then(|time| UtcTime::from_seconds(time.seconds().saturating_sub(3)));
+    format!(
+        "encryption at rest hides when its deletion began. If it began with the last change before, {}, choose \
+         --to-revision {}{}. Give restore-keys the key as well",
+        when((revision, time)),
+        revision - 1,
+        earlier.map(|time| format!(" or --to-time {time}")).unwrap_or_default()
+    )
 }
 
 fn when((revision, time): At) -> String {
@@ -180,11 +193,11 @@ impl Deletions {
         if listed.len() < self.found.len() {
             text += &format!(" of the {LISTED_MAX} largest, or use a longer prefix or --to-time");
         }
-        for Deletion { first, count, key, is_hidden, .. } in listed {
+        for Deletion { first, count, key, hidden, .. } in listed {
             let time = first.1.map_or("at an unknown time".to_owned(), |time| time.to_string());
             let keys =
                 if *count == 1 { "1 key,".to_owned() } else { format!("{count} keys, such as") };
-            let doubt = if *is_hidden {
+            let doubt = if hidden.is_some() {
                 " (encrypted at rest: its deletion may have begun earlier)"
             } else {
                 ""

@@ -401,10 +401,11 @@ impl<'a> RecoveryPoints<'a> {
             .min();
         let point = self.lines.iter().rev().find_map(|line| line.at_revision(before));
         let doubt = match (point, missing) {
-            _ if deletion.is_hidden => {
-                "encryption at rest hides when its deletion began: choose a time before that with --to-time".to_owned()
+            _ if let Some(change) = deletion.hidden => super::deletion::advice_if_hidden(change),
+            (None, _) => {
+                "no backup has the state before it: `kelson backup list` shows the recovery windows"
+                    .to_owned()
             }
-            (None, _) => "no backup has the state before it: `kelson backup list` shows the recovery windows".to_owned(),
             (_, Some(after)) => format!(
                 "a later deletion may be among the changes that are missing after revision {after}: choose \
                  --to-revision {before}, or another recovery point"
