@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use kelson_kubernetes::{DEFINITIONS, ObjectKey, Stage, Value};
 
-use super::deletions::Deletions;
+use super::deletions::{Deletions, Linked};
 use super::history::History;
 use super::index::{Deletion, Index, Summary};
 use super::layout::Layout;
@@ -182,19 +182,26 @@ impl<'a> Selection<'a> {
         };
 
         let mut takers = Takers::default();
-        let mut candidates: HashMap<&[u8], Vec<&Deletion>> = HashMap::new();
+        let mut candidates: HashMap<&[u8], Vec<&Linked<'_>>> = HashMap::new();
         for (&at, &role) in &chosen {
             let (deletion, key) = (all[at].deletion, &all[at].key);
             let earlier = candidates.entry(&deletion.key).or_default();
-            earlier.retain(|it| it.undone.is_none() && it.object.id != deletion.object.id);
-            earlier.push(deletion);
+            earlier.retain(|it| {
+                it.deletion.undone.is_none() && it.deletion.object.id != deletion.object.id
+            });
+            // A controller has recreated it while its owner was already being deleted. The first object is the original.
+            if earlier.iter().any(|it| it.causes.iter().any(|cause| all[at].causes.contains(cause)))
+            {
+                continue;
+            }
+            earlier.push(&all[at]);
             let container = all[at].container.filter(|at| chosen.contains_key(at));
             // What is in a namespace is marked only after the namespace.
             let unmarked = container
                 .filter(|_| deletion.object.is_opaque)
                 .and_then(|at| deletion.object.version_before(all[at].deletion.earliest()));
             let doubt = if earlier.len() > 1 {
-                Some(Doubt::Several(earlier.iter().map(|it| it.began).collect()))
+                Some(Doubt::Several(earlier.iter().map(|it| it.deletion.began).collect()))
             } else if deletion.undone.is_some() && index.is_deleted_after(deletion) {
                 Some(Doubt::DeletedAgain)
             } else {

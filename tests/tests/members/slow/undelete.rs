@@ -612,13 +612,18 @@ fn an_object_comes_back_with_its_dependents_also_while_it_is_terminating() {
     store.put(service[1], object("Endpoints", "of-db", None));
     let deployment = store.get(WEB[0]);
     store.mark(WEB[0]);
+    let set = store.get(WEB[1]);
     store.delete(&[WEB[2], WEB[1], service[0], service[1]]);
+    // During a deletion in the foreground, a controller may recreate a dependent.
+    store.put(WEB[1], object("ReplicaSet", "again", Some(("Deployment", "web"))));
+    store.delete(&[WEB[1]]);
     has_all(
-        &store.undo(&["-n=shop", "rs/web-1"]).failure(1),
+        &store.follow(&store.undo(&["-n=shop", "rs/web-1"]).failure(1)).failure(1),
         &["its owner deployment shop/web is deleted"],
     );
     assert!(store.undo(&["-n=shop", "Deployments.apps/web"]).ok().contains("restored 2 of 2"));
     assert_eq!((store.get(WEB[0]), store.get(service[0])), (deployment, String::new()));
+    assert_eq!(store.get(WEB[1]), set);
     assert!(store.undo(&["svc/db"]).failure(1).contains("add -n shop"));
     assert!(store.undo(&["-n=shop", "svc/db"]).ok().contains("restored 2 of 2"));
     assert!(store.undo(&["teapot/db"]).failure(1).contains("no resource \"teapot\""));
