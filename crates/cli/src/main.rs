@@ -152,9 +152,6 @@ fn log_notice(notice: &Notice) {
 /// threads than processors cost a tenth more time per call.
 const WORKERS_MIN: usize = 2;
 
-/// The exit code after which `dist/etcd.service` starts no member again. Without systemd, the code is etcd's 1.
-const NEEDS_OPERATOR: u8 = 78;
-
 fn run(LoadedConfig { config, notices }: LoadedConfig) -> ExitCode {
     if let Err(error) = logging::start(&config) {
         eprintln!("cannot open the log: {error}");
@@ -190,12 +187,7 @@ fn run(LoadedConfig { config, notices }: LoadedConfig) -> ExitCode {
             let has_run = matches!(error, serve::ServeError::DiffersFromEtcd(_));
             let message = if has_run { "the member stops" } else { "cannot start the member" };
             tracing::error!(target: logging::FATAL, %error, "{message}");
-            let has_systemd = std::env::var_os("NOTIFY_SOCKET").is_some();
-            if has_systemd && error.needs_operator(auto_heal) {
-                ExitCode::from(NEEDS_OPERATOR)
-            } else {
-                ExitCode::FAILURE
-            }
+            ExitCode::from(serve::failure_code(error.needs_operator(auto_heal)))
         }
         Err(error) => {
             tracing::error!(target: logging::FATAL, %error, "the server failed");

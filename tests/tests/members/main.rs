@@ -8,6 +8,7 @@ mod read_progress;
 
 mod slow {
     pub(crate) mod admission;
+    mod client_input;
     mod cluster;
     mod data_dir;
     mod defaults;

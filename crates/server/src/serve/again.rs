@@ -1,5 +1,5 @@
 //! Replaces the process by a new one with the same id, name and arguments, so that no file stays open. The
-//! new one learns from a variable that nobody has started it.
+//! new one learns from a variable that no operator has started it. The exit code says whether systemd may restart it.
 
 use std::ffi::{CString, OsStr, OsString, c_char, c_int};
 use std::io;
@@ -39,6 +39,14 @@ pub(super) fn restore_name() {
     {
         tracing::warn!(%error, "cannot keep the name of this process");
     }
+}
+
+/// The exit code after an error. It is etcd's 1, or the code after which the packaged systemd unit does not
+/// restart the member.
+#[must_use]
+pub fn failure_code(needs_operator: bool) -> u8 {
+    const NEEDS_OPERATOR: u8 = 78;
+    if needs_operator && std::env::var_os("NOTIFY_SOCKET").is_some() { NEEDS_OPERATOR } else { 1 }
 }
 
 pub(super) fn start_again(reason: Reason, text: &str) -> ! {

@@ -29,6 +29,7 @@ use crate::net::dial::Dialer;
 use crate::net::discovery::DiscoveryError;
 use crate::net::shutdown::{Signals, StopSignal};
 use again::Reason;
+pub use again::failure_code;
 pub use memory::memory_limit;
 use server::Server;
 

@@ -38,7 +38,9 @@ pub(super) fn restart_at_damage(data_dir: &Path) -> SetAside {
             tracing::error!(
                 "the data directory was moved, replaced or removed while this member ran"
             );
-        } else if MAY_RESTART.load(Ordering::Relaxed) {
+            std::process::exit(again::failure_code(true).into());
+        }
+        if MAY_RESTART.load(Ordering::Relaxed) {
             start_again(Reason::Damage, "the state is damaged; starting again to repair it");
         }
     });

@@ -350,3 +350,13 @@ fn an_interrupted_drill_leaves_nothing() {
     wait_gone(&pids);
     assert!(is_empty(temp.path()));
 }
+
+#[test]
+fn a_lab_runs_etcd() {
+    let dir = temp_dir();
+    let port = free_base(4).to_string();
+    let etcd = kelson_tests::tools::peer("etcd").display().to_string();
+    let flags = ["--members", "1", "--base-port", &port, "--server-bin", &etcd];
+    let _lab = Lab::start(&dir.path().join("lab"), &flags);
+    kelson(["put", "key", "value", &format!("--endpoints=http://127.0.0.1:{port}")]).ok();
+}

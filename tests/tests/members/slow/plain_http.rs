@@ -6,8 +6,10 @@ use std::net::{Shutdown, TcpStream};
 
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::cluster::Cluster;
-use kelson_testkit::{TIMEOUT, eventually};
+use kelson_testkit::http::http_get;
+use kelson_testkit::{TIMEOUT, eventually, free_port};
 use kelson_tests::metrics::metrics_at;
+use kelson_tests::tools::kelson_script;
 use kelson_tests::{request, run, start};
 use pb::kv_client::KvClient;
 use serde_json::Value;
@@ -131,4 +133,17 @@ fn calls_that_wait_end_with_their_client() {
     waiting.iter().for_each(|stream| stream.shutdown(Shutdown::Write).expect("it is open"));
     eventually("the calls end", || gauge("etcd_debugging_mvcc_watch_stream_total") == 0.0);
     eventually("the contenders leave", || gauge("etcd_debugging_mvcc_keys_total") == 1.0);
+}
+
+#[test]
+fn status_public_opens_only_the_metrics_listener() {
+    let port = free_port();
+    let listener = format!("--listen-metrics-urls=http://127.0.0.1:{port}");
+    let cluster = start::cluster(1, &["--status-public", "--bcrypt-cost=4", &listener]);
+    let script =
+        "put payroll/alice/bonus 1; user add root:secret; user grant-role root root; auth enable";
+    kelson_script(&cluster.endpoint(0), script);
+    let shows_key = |port| http_get(port, "/metrics").expect("an answer").1.contains("payroll");
+    eventually("the metrics listener shows the prefix", || shows_key(port));
+    assert!(!shows_key(cluster.client_port(0)));
 }
