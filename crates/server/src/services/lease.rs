@@ -4,15 +4,19 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use futures::{Stream, TryStreamExt};
+use futures::future::BoxFuture;
+use futures::stream::FuturesOrdered;
+use futures::{Stream, StreamExt, TryStreamExt};
 use kelson_api::etcdserverpb::lease_server::Lease;
 use kelson_api::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::{Admission, CallInfo, LeaderWatch};
@@ -24,6 +28,11 @@ use crate::app::App;
 use crate::lease::Lessor;
 use crate::quota::{LEASE_COST, Quota};
 
+/// Most renewals of one stream that wait for the leader at a time.
+const OPEN_PER_STREAM: usize = 512;
+/// Most such renewals of all streams, beyond the first of each. A renewal takes about 2 KiB.
+const OPEN_BEYOND_FIRST: usize = 4096;
+
 /// Serves leases.
 pub(super) struct LeaseService {
     app: App,
@@ -31,17 +40,26 @@ pub(super) struct LeaseService {
     quota: Arc<Quota>,
     lessor: Arc<Lessor>,
     ids: LeaseIds,
+    further_renewals: Arc<Semaphore>,
 }
 
 impl LeaseService {
     pub(super) fn new(app: &App, lessor: Arc<Lessor>, quota: Arc<Quota>) -> Self {
         let ids = LeaseIds::new(app.node.status().member_id);
-        Self { app: app.clone(), admission: Admission::new(app), quota, lessor, ids }
+        let further_renewals = Arc::new(Semaphore::new(OPEN_BEYOND_FIRST));
+        Self {
+            app: app.clone(),
+            admission: Admission::new(app),
+            quota,
+            lessor,
+            ids,
+            further_renewals,
+        }
     }
 }
 
 impl LeaseService {
-    /// Answers renewals, one after the other.
+    /// Answers renewals in the order of their requests.
     pub(super) async fn renewals<R>(
         &self,
         info: CallInfo,
@@ -54,7 +72,15 @@ impl LeaseService {
             self.admission.admit_stream_call(info, false, Use::Lease).await?;
         let app = self.app.clone();
         let lessor = Arc::clone(&self.lessor);
-        let stream = KeepAlive { app, lessor, caller: Arc::new(caller), leader_watch, requests };
+        let stream = KeepAlive {
+            app,
+            lessor,
+            caller: Arc::new(caller),
+            leader_watch,
+            requests: Some(requests),
+            open: FuturesOrdered::new(),
+            further: Arc::clone(&self.further_renewals),
+        };
         Ok(futures::stream::try_unfold(stream, |mut stream| async move {
             Ok(stream.answer().await?.map(|answer| (answer, stream)))
         }))
@@ -201,40 +227,66 @@ struct KeepAlive<R> {
     lessor: Arc<Lessor>,
     caller: Arc<Caller>,
     leader_watch: LeaderWatch,
-    requests: R,
+    /// `None` once the client has closed its side.
+    requests: Option<R>,
+    /// A client renews all its leases on one stream, so a renewal must not wait for the response to an earlier one.
+    open: FuturesOrdered<BoxFuture<'static, Result<LeaseKeepAliveResponse, Status>>>,
+    further: Arc<Semaphore>,
 }
 
 impl<R> KeepAlive<R>
 where
     R: Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
 {
-    /// The next response; `None` once the client has closed its side.
+    /// The next response; `None` once the client has closed its side, and has all responses.
     async fn answer(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Status> {
-        let request = tokio::select! {
-            // Serve a request that has arrived even if the leader is lost: the client gets the
-            // error.
-            biased;
-            request = self.requests.try_next() => request.map_err(|status| {
-                self.app.metrics.count_unreadable("lease-keepalive", status.code());
-                error_texts::translate(status)
-            })?,
-            error = self.leader_watch.ended() => return Err(error.into()),
-        };
-        let Some(LeaseKeepAliveRequest { id }) = request else {
-            return Ok(None);
-        };
+        loop {
+            if let Poll::Ready(Some(answer)) = futures::poll!(self.open.next()) {
+                return answer.map(Some);
+            }
+            let is_first = self.open.is_empty();
+            let permit = (!is_first && self.open.len() < OPEN_PER_STREAM)
+                .then(|| Arc::clone(&self.further).try_acquire_owned().ok())
+                .flatten();
+            let Some(requests) = self.requests.as_mut().filter(|_| is_first || permit.is_some())
+            else {
+                return self.open.next().await.transpose();
+            };
+            let request = tokio::select! {
+                // Serve a request that has arrived even if the leader is lost: the client gets the
+                // error.
+                biased;
+                Some(answer) = self.open.next() => return answer.map(Some),
+                request = requests.try_next() => request.map_err(|status| {
+                    self.app.metrics.count_unreadable("lease-keepalive", status.code());
+                    error_texts::translate(status)
+                })?,
+                error = self.leader_watch.ended(), if is_first => return Err(error.into()),
+            };
+            match request {
+                Some(LeaseKeepAliveRequest { id }) => self.begin(id, permit),
+                None => self.requests = None,
+            }
+        }
+    }
+
+    fn begin(&mut self, id: i64, permit: Option<OwnedSemaphorePermit>) {
         // Read the revision before renewing: a success must never look newer than a revocation.
         let revision = self.app.reader.revision();
         let caller = Arc::clone(&self.caller);
         let lessor = Arc::clone(&self.lessor);
-        let ttl = Job::run(Box::pin(async move {
+        let renewal = Job::run(Box::pin(async move {
+            let _permit = permit;
             caller.require_user().await?;
             caller.app.reader.check_renewal(&caller.auth_info().await?, id)?;
-            lessor.renew(id).await
-        }))
-        .await??;
-        let header = self.app.header(revision);
-        Ok(Some(LeaseKeepAliveResponse { header, id, ttl }))
+            let ttl = lessor.renew(id).await?;
+            Ok::<_, kelson_api::Error>(LeaseKeepAliveResponse {
+                header: caller.app.header(revision),
+                id,
+                ttl,
+            })
+        }));
+        self.open.push_back(Box::pin(async move { Ok(renewal.await??) }));
     }
 }
 

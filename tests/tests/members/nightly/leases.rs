@@ -363,4 +363,32 @@ mod slow {
         };
         assert_eq!(tokio::join!(renewal, outage), (TTL, TTL));
     }
+
+    /// The first renewal of the stream waits for a quorum.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_renewal_does_not_wait_for_an_earlier_one_of_its_stream() {
+        let cluster = start::cluster(3, &["--heartbeat-interval=500", "--election-timeout=5000"]);
+        let leader = cluster.leader().await;
+        let mut leases = LeaseClient::new(cluster.channel(leader));
+        for id in 1..=3 {
+            grant(&mut leases, id, 600).await;
+        }
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        let followers = [1, 2].map(|step| (leader + step) % 3);
+        followers.iter().for_each(|member| cluster.pause(*member));
+        tokio::time::sleep(Duration::from_millis(800)).await;
+        let requests = futures::stream::iter([1, 2].map(|id| pb::LeaseKeepAliveRequest { id }));
+        let mut answers = leases.lease_keep_alive(requests).await.expect("a stream").into_inner();
+        // The leader lists the lease that ends first at the front, and needs no quorum for that.
+        let order = eventually_async("both renewals count", async || {
+            let listed = leases.lease_leases(pb::LeaseLeasesRequest {}).await;
+            listed.is_ok_and(|listed| listed.get_ref().leases[0].id == 3)
+        });
+        order.await;
+        followers.iter().for_each(|member| cluster.resume(*member));
+        for id in [1, 2] {
+            let answer = answers.message().await.expect("an answer").expect("it is open");
+            assert_eq!((answer.id, answer.ttl), (id, 600));
+        }
+    }
 }
