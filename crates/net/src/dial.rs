@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tokio::net::{TcpSocket, TcpStream, UnixStream, lookup_host};
 use tokio::sync::OnceCell;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio_rustls::TlsConnector;
@@ -50,8 +50,16 @@ struct DialSettings {
     client_tls: OnceCell<ClientTls>,
     /// The address from which connections leave; `None` = the system chooses.
     source: Option<IpAddr>,
-    /// The address from which the member with this host name and port has last called.
-    callers: Mutex<HashMap<(String, u16), IpAddr>>,
+    /// By the host name and the port of each member.
+    callers: Mutex<HashMap<(String, u16), Caller>>,
+}
+
+/// The addresses from which a member has called.
+#[derive(Clone, Copy)]
+struct Caller {
+    last: IpAddr,
+    /// The address that the member has left for the last one.
+    former: Option<IpAddr>,
 }
 
 impl Dialer {
@@ -98,7 +106,15 @@ impl Dialer {
         let Ok(url) = Url::parse(url.trim_end_matches('/')) else { return };
         // A call from loopback comes through a local proxy, or from a member that needs no DNS.
         if url.host().parse::<IpAddr>().is_err() && !address.is_loopback() {
-            self.shared.callers.lock().insert((url.host().to_owned(), url.port()), address);
+            let mut callers = self.shared.callers.lock();
+            let key = (url.host().to_owned(), url.port());
+            let caller = callers.entry(key).or_insert(Caller { last: address, former: None });
+            if caller.last != address {
+                // A host with two address families calls from both without having moved.
+                caller.former =
+                    Some(caller.last).filter(|last| last.is_ipv4() == address.is_ipv4());
+                caller.last = address;
+            }
         }
     }
 
@@ -146,16 +162,24 @@ impl Dialer {
     async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
         let DialSettings { config, source, callers, .. } = &*self.shared;
         let limit = CONNECT_TIMEOUT.max(config.election());
-        let by_name = async {
-            first_to_accept(tokio::net::lookup_host((host, port)).await?, *source, limit).await
-        };
         let caller = callers.lock().get(&(host.to_owned(), port)).copied();
-        match caller {
-            Some(caller) => {
-                or_caller(by_name, connect_from(*source, (caller, port).into()), limit).await
+        let Some(Caller { last, former }) = caller else {
+            return first_to_accept(lookup_host((host, port)).await?, *source, limit).await;
+        };
+        let to_caller = || in_time(limit, connect_from(*source, (last, port).into()));
+        let by_name = async {
+            let addresses = Vec::from_iter(lookup_host((host, port)).await?);
+            let has = |ip| addresses.iter().any(|address| address.ip() == ip);
+            // The name is provably stale, and another member may accept connections at the old address.
+            if former.is_some_and(has)
+                && !has(last)
+                && let Ok(stream) = to_caller().await
+            {
+                return Ok(stream);
             }
-            None => by_name.await,
-        }
+            first_to_accept(addresses.into_iter(), *source, limit).await
+        };
+        or_caller(by_name, to_caller(), limit).await
     }
 }
 

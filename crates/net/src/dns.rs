@@ -10,6 +10,7 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::{Name, RData, RecordType};
+use tokio::net::UdpSocket;
 
 use crate::resolv_conf::ResolvConf;
 
@@ -33,7 +34,7 @@ pub struct SrvRecord {
 pub struct Resolver {
     conf: ResolvConf,
     /// One client for each server, because hickory stops at the first server that refuses.
-    servers: Vec<TokioResolver>,
+    servers: Vec<(SocketAddr, TokioResolver)>,
 }
 
 impl Resolver {
@@ -65,7 +66,7 @@ impl Resolver {
             // The number of retries. `query` repeats whole rounds instead.
             options.attempts = 0;
             options.use_hosts_file = ResolveHosts::Never;
-            builder.build().map_err(io::Error::other)
+            builder.build().map(|client| (*address, client)).map_err(io::Error::other)
         };
         Ok(Self { servers: servers.iter().map(client).collect::<io::Result<_>>()?, conf })
     }
@@ -73,8 +74,14 @@ impl Resolver {
     /// The answer of the first server that knows whether the absolute `name` has records of this type.
     async fn query(&self, name: Name, kind: RecordType) -> Result<Vec<RData>, String> {
         let mut failure = String::new();
-        for server in self.servers.iter().cycle().take(self.conf.attempts * self.servers.len()) {
-            failure = match server.lookup(name.clone(), kind).await {
+        for (address, server) in
+            self.servers.iter().cycle().take(self.conf.attempts * self.servers.len())
+        {
+            let answer = tokio::select! {
+                answer = server.lookup(name.clone(), kind) => answer,
+                Err(error) = until_refused(*address), if !self.conf.uses_tcp => Err(error.into()),
+            };
+            failure = match answer {
                 Ok(found) => return Ok(found.answers().iter().map(|it| it.data.clone()).collect()),
                 Err(NetError::Dns(DnsError::NoRecordsFound(none))) => {
                     // An empty answer without a zone may be the referral of a server that does not recurse.
@@ -138,6 +145,15 @@ impl Resolver {
     }
 }
 
+/// Fails as soon as the host says that nothing listens at this UDP port. Only a connected socket learns that, and
+/// hickory's sockets are not connected. A name server ignores the empty datagram.
+async fn until_refused(server: SocketAddr) -> io::Result<()> {
+    let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
+    socket.connect(server).await?;
+    socket.send(&[]).await?;
+    socket.recv(&mut [0]).await.map(drop)
+}
+
 fn host(name: &Name) -> String {
     name.to_ascii().trim_end_matches('.').to_owned()
 }
@@ -149,7 +165,6 @@ pub(crate) mod tests {
     use hickory_resolver::proto::op::Message;
     use hickory_resolver::proto::rr::Record;
     use hickory_resolver::proto::rr::rdata::{PTR, SRV};
-    use tokio::net::UdpSocket;
 
     use super::*;
 
@@ -178,7 +193,8 @@ pub(crate) mod tests {
         tokio::spawn(async move {
             let mut buffer = [0; 512];
             while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
-                let mut reply = Message::from_vec(&buffer[..len]).expect("a query").into_response();
+                let Ok(query) = Message::from_vec(&buffer[..len]) else { continue };
+                let mut reply = query.into_response();
                 let asked = reply.queries[0].name().clone();
                 for (_, data) in known.iter().filter(|(of, _)| name(of) == asked) {
                     reply.answers.push(Record::from_rdata(asked.clone(), 9, data.clone()));
@@ -202,6 +218,10 @@ pub(crate) mod tests {
             let conf = ResolvConf::parse("search .b.test c.test\\032d.test a.test", "");
             Resolver::new(conf, servers).expect("a resolver").services("s", "site").await.is_ok()
         };
+        let closed =
+            UdpSocket::bind("127.0.0.1:0").await.and_then(|it| it.local_addr()).expect("a port");
+        let resolver = Resolver::new(ResolvConf::parse("options timeout:3600", ""), &[closed, own]);
+        resolver.expect("a resolver").services("s", "site.a.test").await.expect("it does not wait");
         for code in [NXDomain, NoError, NotImp, Refused, ServFail] {
             let faster = server(Vec::new(), code, Duration::ZERO).await;
             assert!(finds(&[own, faster]).await, "{code}");

@@ -119,8 +119,15 @@ impl Start<'_> {
                 return self.blocking(create).await.map(Some);
             }
             Plan::Serve { forces, ends_window } => {
+                // A replaced member has an identity, but has yet to join.
+                let is_empty =
+                    matches!(found.facts.own, Own::Member(it) if matches!(it.log, Log::Empty(_)));
+                let listed = self.asked.take().and_then(|asked| asked.listed);
+                let listed = listed.filter(|it| is_empty && Some(it.identity) == found.identity());
                 let serve = move |config: &NodeConfig| serve(config, found, forces, ends_window);
-                return self.blocking(serve).await.map(Some);
+                let mut prepared = self.blocking(serve).await?;
+                prepared.opened.first_start = listed;
+                return Ok(Some(prepared));
             }
             Plan::Refuse(refusal) => return Err(self.refusal(&mut found, refusal)),
         }

@@ -26,7 +26,7 @@ use crate::storage::waiters::Waiters;
 pub struct Opened {
     /// Its log and its state.
     pub files: OpenedFiles,
-    /// Only if this start has created the files.
+    /// Only if no leader has written to the log yet, and the members are known.
     pub first_start: Option<FirstStart>,
     /// Whether this start has made it the only member of its cluster.
     pub is_forced: bool,

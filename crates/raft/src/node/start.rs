@@ -42,8 +42,12 @@ impl Node {
     ) -> Result<(Node, Reader), StartError> {
         let reader = files.reader.clone();
         let is_founder = first_start.as_ref().is_some_and(|first_start| first_start.is_founder);
+        let joins = first_start.is_some() && !is_founder;
         let inner = parts::start(files, &config, retention, first_start, hooks).await?;
         let node = Node { inner: Arc::new(inner) };
+        if joins {
+            node.inner.announce();
+        }
         let resumed = tokio::select! {
             biased;
             resumed = node.inner.resume(&config, is_forced, is_founder) => resumed,
@@ -59,6 +63,15 @@ impl Node {
 }
 
 impl Inner {
+    /// Calls each other member once. A member without a log makes no other call, and the others learn its address
+    /// from its calls while its name still resolves to that of its predecessor.
+    fn announce(&self) {
+        for id in self.peers.members().into_iter().filter(|id| *id != self.member_id) {
+            let (link, within) = (self.peers.link(id), self.timeout);
+            tokio::spawn(async move { link.describe(within).await });
+        }
+    }
+
     /// Starts the elections. The only voter becomes leader and applies its log.
     async fn resume(
         &self,

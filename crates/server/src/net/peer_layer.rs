@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::runtime::Handle;
 use tonic::Status;
-use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
@@ -28,6 +27,8 @@ use crate::metrics::Metrics;
 
 /// Header with the id of the calling member, in lower-case hexadecimal (crates/raft/src/peers/credentials.rs).
 const SENDER: &str = "kelson-from";
+/// The same for the id of its cluster.
+const CLUSTER: &str = "kelson-cluster";
 
 /// The calls that run on the thread of consensus, where they arrive. Others may take long.
 const BRIEF_CALLS: [&str; 4] = [
@@ -63,7 +64,7 @@ impl PeerGrpcService {
         let remote = request.extensions().get::<Arc<Remote>>().and_then(|remote| remote.address);
         let Some(address) = remote.map(|address| address.ip().to_canonical()) else { return };
         if self.callers.lock().get(&sender) == Some(&address)
-            || self.node.check_peer(&MetadataMap::from_headers(request.headers().clone())).is_err()
+            || id_in(request, CLUSTER) != Some(self.node.ids().0)
         {
             return;
         }
@@ -82,8 +83,7 @@ impl PeerGrpcService {
         request: Request<tonic::body::Body>,
     ) -> Response<tonic::body::Body> {
         let routes = self.routes.clone();
-        let text = request.headers().get(SENDER).and_then(|value| value.to_str().ok());
-        let sender = text.and_then(|text| u64::from_str_radix(text, 16).ok());
+        let sender = id_in(&request, SENDER);
         let counters = sender.map(|id| {
             self.note_caller(id, &request);
             let reader = self.node.reader().clone();
@@ -106,6 +106,10 @@ impl PeerGrpcService {
         };
         response.map(|body| counted(body, false))
     }
+}
+
+fn id_in<B>(request: &Request<B>, header: &str) -> Option<u64> {
+    u64::from_str_radix(request.headers().get(header)?.to_str().ok()?, 16).ok()
 }
 
 /// The counters of the member that a call names as its sender.
