@@ -38,7 +38,7 @@ impl Backend {
         settings: &BucketSettings,
         runtime: &Handle,
     ) -> Result<Self, BackupError> {
-        match text.strip_prefix("s3://") {
+        match text.trim().strip_prefix("s3://") {
             Some(name) => Bucket::open(name, settings, runtime).map(Self::Bucket),
             None => Ok(Self::Folder(text.into())),
         }

@@ -222,13 +222,13 @@ fn check_memory(config: &Config) -> Result<(), String> {
 
 fn check_backups(config: &Config) -> Result<(), String> {
     let to = &config.backup_to;
-    let bucket = to.strip_prefix("s3://").map(|name| name.trim_end_matches('/'));
+    let bucket = to.trim().strip_prefix("s3://").map(|name| name.trim_end_matches('/'));
     let is_bucket = bucket.is_some_and(|name| name.split('/').all(|part| !part.is_empty()));
     if to.contains("://") && !is_bucket {
         return Err(format!("--backup-to takes a directory or s3://BUCKET/PREFIX, not {to}"));
     }
     let endpoint = &config.backup_s3_endpoint;
-    let is_url = ["http://", "https://"].iter().any(|scheme| endpoint.starts_with(scheme));
+    let is_url = ["http://", "https://"].iter().any(|scheme| endpoint.trim().starts_with(scheme));
     if !endpoint.is_empty() && !is_url {
         return Err(format!("--backup-s3-endpoint must be an http or https URL, not {endpoint}"));
     }

@@ -117,9 +117,9 @@ fn indent_continuations(text: &str) -> String {
         // The error names the first line of a quoted value, and otherwise the rejected line.
         let first = match error.info() {
             "invalid indentation in quoted scalar" => error.marker().line(),
-            "invalid indentation" | "invalid indentation in flow construct" => {
-                error.marker().line().saturating_sub(1)
-            }
+            "invalid indentation"
+            | "invalid indentation in flow construct"
+            | "tab cannot be used as indentation" => error.marker().line().saturating_sub(1),
             _ => break,
         };
         let Some(line) = lines.iter_mut().skip(first).find(|line| !line.starts_with(&indent))
@@ -442,6 +442,7 @@ mod tests {
     fn a_value_in_quotes_or_brackets_may_continue_in_any_column() {
         for text in [
             "a: \"x,\\\n@y,\\\n@z\"\nb: 1\n",
+            "a: 'x\n@\ty'\n",
             "a: 'x\r\n\r\n@y'\r\nb: 1\r\n",
             "a: [\n@x,\n@\"y\"\n@]\nb: {\n@c: [d\n@e]\n@}\n",
             "a:\n  b: [x,\n@y]\n  c: \"x\n @y\"\nd: 1\n",
