@@ -74,7 +74,9 @@ fn recover(flags: Flags<'_>) -> Result<(), Failure> {
     {
         owner.impersonate().map_err(Failure::error)?;
     }
-    if flags.is_on("survivor") || flags.is_on("skip-damaged") || !flags.text("rejoin").is_empty() {
+    let writes =
+        flags.is_on("survivor") || flags.is_on("skip-damaged") || !flags.text("rejoin").is_empty();
+    if writes && !flags.is_on("dry-run") {
         let mut paths = dirs.iter().map(Path::new);
         paths.try_for_each(crate::tools::refuse_other_owner).map_err(Failure::error)?;
     }

@@ -11,6 +11,7 @@ use super::args::Flags;
 use super::inspect::{Inspection, name};
 use super::survivor::{confirm, go_on_alone, next_steps};
 use crate::ctl::Failure;
+use crate::interrupt::Scratch;
 use crate::tools::losses::salvage;
 
 /// Returns false if the member needs none of this.
@@ -22,6 +23,10 @@ pub(super) fn recover(
     let [dir] = dirs else { return Err(Failure::error("--skip-damaged takes one --data-dir")) };
     let path = Path::new(dir);
     check_movable(path).map_err(|error| Failure::error(format!("{error}: use `kelson export`")))?;
+    if flags.is_on("dry-run") {
+        let copy = Scratch::within(&std::env::temp_dir()).map_err(Failure::error)?;
+        return build(flags, path, copy.path(), runtime).map(|built| built != Built::NotNeeded);
+    }
     let draft = path.join("skip.part");
     let _may_be_missing = std::fs::remove_dir_all(&draft);
     let built = build(flags, path, &draft, runtime);

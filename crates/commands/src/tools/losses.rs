@@ -50,7 +50,9 @@ pub(crate) fn salvage(dir: &Path, copy: &Path) -> Result<Option<Losses>, StartEr
         super::out(&format!("outdated: {}{to}{}\n", key.escape_ascii(), end.escape_ascii()));
     }
     if let Some(index) = log_ends_after {
-        eprintln!("Any write after log entry {index} is lost.");
+        eprintln!(
+            "Any write after log entry {index} would be lost: the log is damaged, and no later entry can be read."
+        );
     }
     eprintln!("The history of the keys is compacted.");
     if losses.has_window {

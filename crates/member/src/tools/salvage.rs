@@ -82,7 +82,11 @@ pub fn salvage(data_dir: &Path, target: &Path) -> Result<Option<Losses>, StartEr
     let in_data_dir =
         |text: &str| text.replace(&*source.to_string_lossy(), &data_dir.to_string_lossy());
     let bad_blocks = unreadable.iter().map(|it| format!("{} has unreadable blocks", it.display()));
-    losses.damage.extend(bad_blocks.chain(found.damage.iter().map(|damage| in_data_dir(damage))));
+    // The view has zeros or no file in the place of bad blocks, which the real directory does not have.
+    let is_real =
+        |damage: &String| !unreadable.iter().any(|it| damage.contains(&*it.to_string_lossy()));
+    let damage = found.damage.iter().map(|damage| in_data_dir(damage)).filter(is_real);
+    losses.damage.extend(bad_blocks.chain(damage));
     let log_dir = kelson_storage::log_dir(&data_dir.join("member"));
     let is_log_readable = !unreadable.iter().any(|path| path.starts_with(&log_dir));
     let copied = copy_member(&config, &mut found, &dir, is_log_readable, &mut losses);

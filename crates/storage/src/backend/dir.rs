@@ -213,14 +213,19 @@ impl DataDir {
         Ok(Self { mount_root: mount_root(&member_dir), member_dir, ..self })
     }
 
-    /// Whether the next start would provably find another directory under the same path, or none.
+    /// Whether the next start would provably find another directory under the same path, or no log.
     pub fn is_displaced(&self) -> bool {
         let is_named = self.lock.get().map(|lock| names_file(&self.lock_path, lock));
         // A bind mount follows its source, so inside a container only the mount table shows a move on the host.
         let has_moved = |before: &String| {
             before != "/" && mount_root(&self.member_dir).is_some_and(|now| now != *before)
         };
-        matches!(is_named, Some(Ok(false))) || self.mount_root.as_ref().is_some_and(has_moved)
+        // Writes would still succeed on the open files.
+        let is_removed = |path: &PathBuf| matches!(is_there(path), Ok(false));
+        let is_emptied = [identity_path(&self.member_dir), self.wal_dir()].iter().any(is_removed);
+        is_emptied
+            || matches!(is_named, Some(Ok(false)))
+            || self.mount_root.as_ref().is_some_and(has_moved)
     }
 
     /// Writes `snap/db`, by which installers tell a member from an empty volume. It is no database, so

@@ -69,6 +69,16 @@ fn a_lone_member_whose_files_are_removed_under_writes_serves_no_empty_store() {
     tools::assert_contains(tools::run(Path::new("timeout"), words).failure(1), "moved or removed");
 }
 
+#[test]
+fn a_member_ends_when_its_log_or_its_identity_is_removed() {
+    for name in ["wal", "identity"] {
+        let mut cluster = start::cluster(1, &[]);
+        let path = cluster.data_dir(0).join("member").join(name);
+        fs::rename(path, cluster.dir().join(name)).expect("moves");
+        ends_with(&mut cluster, 0, "moved, replaced or removed");
+    }
+}
+
 /// A bind mount follows its source, so the path in the container still names the member's own files. Needs root.
 #[test]
 fn a_member_in_a_container_ends_when_its_volume_is_moved_on_the_host() {

@@ -48,7 +48,9 @@ fn flip(dir: &Path, part: &str) {
     paths.retain(|path| path.to_string_lossy().contains(part));
     for path in paths {
         let mut bytes = fs::read(&path).expect("reads");
-        bytes.iter_mut().skip(20).step_by(4001).for_each(|byte| *byte ^= 4);
+        // A slab also has free slots, so each slot gets a flip.
+        let step = if part == "/slabs/" { 61 } else { 4001 };
+        bytes.iter_mut().skip(20).step_by(step).for_each(|byte| *byte ^= 4);
         fs::write(path, bytes).expect("writes");
     }
 }

@@ -59,10 +59,13 @@ fn a_read_error_in_any_file_counts_as_damage() {
         ctl(&cluster, 0, "put short 1");
         last_purged(&cluster, 0) > 8
     });
+    // A start moves the leaves from sled's metadata log into its snapshot.
+    cluster.restart(0);
     cluster.stop(0);
     let (dir, sound) = (cluster.data_dir(0), cluster.dir().join("sound"));
     copy_dir(&dir, &sound);
-    for part in ["/identity", "/CURRENT", "/durability_cookie", "/values/0", "/wal/0"] {
+    for part in ["/identity", "/CURRENT", "/durability_cookie", "/snapshot_", "/values/0", "/wal/0"]
+    {
         fs::remove_dir_all(&dir).expect("removes");
         copy_dir(&sound, &dir);
         let mut paths = files_below(&dir);

@@ -44,6 +44,8 @@ pub(super) struct Leaf {
     /// The first key after the range. `None` in the last leaf.
     pub(super) end: Option<Stored>,
     pub(super) pairs: Vec<(Stored, Stored)>,
+    /// The number of changes of this leaf so far.
+    pub(super) version: u64,
 }
 
 /// The slot size of a slab: four sizes for each power of two up to 64 KiB, and about two above that.
@@ -168,7 +170,9 @@ fn parse_leaf(mut rest: &[u8]) -> Option<Leaf> {
     // This release of sled has a field for the length of a common prefix, but never sets it.
     take_number(rest).filter(|prefix_len| *prefix_len == 0)?;
     let pairs = (0..take_number(rest)?).map(|_| Some((take_bytes(rest)?, take_bytes(rest)?)));
-    Some(Leaf { low_key, end, pairs: pairs.collect::<Option<_>>()? })
+    let pairs = pairs.collect::<Option<_>>()?;
+    let _memory_bytes = take_number(rest)?;
+    Some(Leaf { low_key, end, pairs, version: take_number(rest)? })
 }
 
 /// Body of the fuzz target.

@@ -16,7 +16,7 @@ use parking_lot::RwLock;
 use rustix::fs::{FlockOperation, flock};
 
 use super::format::{self, Leaf, Record, Slot};
-use super::sled::{LOCK_RETRY, LOCK_WAIT_MAX, file_names, unread};
+use super::sled::{LOCK_RETRY, LOCK_WAIT_MAX, file_names, slabs, unread};
 use super::{Backend, EngineError, Pair, Pairs, Stored, Values};
 use crate::base::timeout::Timeout;
 
@@ -30,7 +30,8 @@ const CACHED_LEAVES: usize = 4;
 pub(crate) enum OnDamage {
     /// The same as sled: a metadata log ends there, and any other damage is an error.
     Stop,
-    /// It corrects single flipped bits, and skips frames that it cannot correct.
+    /// It corrects single flipped bits, and skips frames that it cannot correct. If that costs the metadata
+    /// snapshot, it searches the slabs for the leaves.
     Mend,
 }
 
@@ -67,11 +68,15 @@ impl ReadOnlyTree {
             check_files(path)?;
         }
         let mut index = BTreeMap::new();
-        let mut slabs = BTreeMap::new();
+        let mut files = BTreeMap::new();
         let mut other_slots = Vec::new();
-        for Record { collection, slot, low_key, .. } in read_metadata(&metadata, on_damage)? {
+        let (mut records, has_snapshot) = read_metadata(&metadata, on_damage)?;
+        if !has_snapshot {
+            records.extend(search_slabs(path, &records).map_err(|error| unread(path, &error))?);
+        }
+        for Record { collection, slot, low_key, .. } in records {
             let Some(slot) = slot else { continue };
-            slabs.entry(slot.bytes).or_insert_with(|| File::open(slab_path(path, slot)));
+            files.entry(slot.bytes).or_insert_with(|| File::open(slab_path(path, slot)));
             if collection != DEFAULT_COLLECTION {
                 other_slots.push(slot);
             } else if index.insert(low_key, slot).is_some() && is_strict {
@@ -79,7 +84,8 @@ impl ReadOnlyTree {
             }
         }
         let changes = RwLock::default();
-        let shared = Shared { path: path.into(), on_damage, index, slabs, changes, _locks: locks };
+        let shared =
+            Shared { path: path.into(), on_damage, index, slabs: files, changes, _locks: locks };
         if is_strict {
             // sled reads these leaves when it opens the database.
             other_slots.into_iter().try_for_each(|slot| shared.read(slot).map(drop))?;
@@ -103,7 +109,12 @@ impl ReadOnlyTree {
         }
         let Shared { index, path, .. } = &*self.shared;
         if index.is_empty() {
-            return Ok(Arc::new(Leaf { low_key: Stored::default(), end: None, pairs: Vec::new() }));
+            return Ok(Arc::new(Leaf {
+                low_key: Stored::default(),
+                end: None,
+                pairs: Vec::new(),
+                version: 0,
+            }));
         }
         let missing = || damaged("read", path, &format!("has no leaf for the key {key:02x?}"));
         let mut earlier = index.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
@@ -214,8 +225,9 @@ fn check_files(database: &Path) -> Result<(), EngineError> {
     paths.find(|path| path.is_dir()).map_or(Ok(()), |it| Err(damaged("open", &it, "is no file")))
 }
 
-/// The last record of each leaf in the newest snapshot and the logs after it.
-fn read_metadata(dir: &Path, on_damage: OnDamage) -> Result<Vec<Record>, EngineError> {
+/// The last record of each leaf in the newest snapshot and the logs after it, and whether that snapshot was
+/// readable.
+fn read_metadata(dir: &Path, on_damage: OnDamage) -> Result<(Vec<Record>, bool), EngineError> {
     let names = file_names(dir)?;
     let numbered = |kind: &str| {
         let names = names.iter().filter(|name| name.starts_with(kind) && !name.ends_with(".tmp"));
@@ -232,26 +244,64 @@ fn read_metadata(dir: &Path, on_damage: OnDamage) -> Result<Vec<Record>, EngineE
         Ok(numbers)
     };
     let snapshot = numbered("snapshot")?.pop();
-    let snapshot = snapshot.ok_or_else(|| damaged("open", dir, "has no snapshot"))?;
-    let logs = numbered("log")?.into_iter().filter(|number| *number > snapshot);
+    let logs = numbered("log")?.into_iter().filter(|number| Some(*number) > snapshot);
     let mut leaves = BTreeMap::new();
-    for (kind, number) in [("snapshot", snapshot)].into_iter().chain(logs.map(|it| ("log", it))) {
+    let mut has_snapshot = false;
+    let snapshot = snapshot.map(|number| ("snapshot", number));
+    for (kind, number) in snapshot.into_iter().chain(logs.map(|number| ("log", number))) {
         let path = dir.join(format!("{kind}_{number:016x}"));
         let mut file = fs::read(&path).map_err(|error| unread(&path, &error))?;
         if on_damage == OnDamage::Mend {
             file = format::mend_frames(&file);
         }
-        let mut frames = format::frames(&file).peekable();
-        if kind == "snapshot" && frames.peek().is_none() {
-            return Err(damaged("open", &path, "has a checksum mismatch"));
-        }
-        for frame in frames {
+        for frame in format::frames(&file) {
+            has_snapshot |= kind == "snapshot";
             let records = format::decode_frame(frame);
             let records = records.ok_or_else(|| damaged("open", &path, "has a malformed frame"))?;
             leaves.extend(records.into_iter().map(|record| (record.leaf_id, record)));
         }
     }
-    Ok(leaves.into_values().collect())
+    if !has_snapshot && on_damage == OnDamage::Stop {
+        return Err(damaged("open", dir, "has no snapshot with a valid checksum"));
+    }
+    Ok((leaves.into_values().collect(), has_snapshot))
+}
+
+/// Finds the leaves that the `known` records do not name. The slabs also have outdated leaves, so this takes the
+/// newest version for each lowest key, and only leaves that begin where the previous one ends. The caller compares
+/// the rows with the checkpoint, which shows whether that was right.
+fn search_slabs(database: &Path, known: &[Record]) -> io::Result<Vec<Record>> {
+    let known = known.iter().filter(|record| record.collection == DEFAULT_COLLECTION);
+    let known = BTreeMap::from_iter(known.filter_map(|it| Some((&it.low_key, it.slot?))));
+    let mut best = BTreeMap::new();
+    for (bytes, slab) in slabs(database) {
+        let file = File::open(slab.path())?;
+        for number in 0..file.metadata()?.len().checked_div(bytes).unwrap_or(0) {
+            let mut contents = vec![0; bytes as usize];
+            file.read_exact_at(&mut contents, number * bytes)?;
+            format::mend(&mut contents);
+            let Some(Leaf { low_key, end, version, .. }) = format::decode_slot(&contents) else {
+                continue;
+            };
+            let slot = Slot { bytes, number };
+            let rank = (known.get(&low_key) == Some(&slot), version, end.is_some());
+            if best.get(&low_key).is_none_or(|(best_rank, _, _)| rank > *best_rank) {
+                best.insert(low_key, (rank, slot, end));
+            }
+        }
+    }
+    let mut found = Vec::new();
+    let mut next = Some(Stored::default());
+    for (low_key, (_, slot, end)) in best {
+        let is_known = known.contains_key(&low_key);
+        if is_known || next.as_ref().is_some_and(|next| low_key >= *next) {
+            next = end;
+            let record =
+                Record { leaf_id: 0, collection: DEFAULT_COLLECTION, slot: Some(slot), low_key };
+            found.extend((!is_known).then_some(record));
+        }
+    }
+    Ok(found)
 }
 
 impl Backend for ReadOnlyTree {
