@@ -156,6 +156,10 @@ fn truncations_and_appends_can_follow_without_waiting() {
         expected.extend(more);
         assert_eq!(all(&log), expected);
     }
+    // A shutdown refuses the writes that still wait for a new segment.
+    let next = expected.len() as u64 + 1;
+    expected.extend(entries(60, next..=next, 100));
+    append(&log, entries(60, next..=next, 100));
     log.shutdown();
     assert_eq!(all(&log), expected);
     assert_eq!(all(&open(&disk).expect("it reopens").log), expected);
