@@ -53,6 +53,8 @@ const MAJORITY_WAIT: Duration = Duration::from_secs(3);
 
 /// Longest wait for the first comparison of the keys. With more data, the member serves before it knows.
 const FIRST_COMPARISON: Duration = Duration::from_secs(3);
+/// The time between two comparisons while the members disagree.
+const DISPUTE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Time for responses to leave their sockets after the last request has ended.
 const FLUSH_TIME: Duration = Duration::from_millis(50);
@@ -474,8 +476,15 @@ async fn check_imported_data(member: &RunningMember, compares: bool) -> Result<(
     };
     // At once, because an etcd applies no write while it answers either question.
     let (revisions, keys) = tokio::join!(revisions, OptionFuture::from(compares.then(keys)));
-    keys.and_then(Result::ok).transpose()?;
+    // Other revisions come first: they are the cause if the keys differ as well.
     revisions.transpose()?;
+    keys.and_then(Result::ok).transpose()?;
+    let own = app.node.status().member_id;
+    // No majority says yet whose keys are right, so neither side serves.
+    while is_unconfirmed && member.reporter.comparisons.lock().doubts.contains_key(&own) {
+        tokio::time::sleep(DISPUTE_PAUSE).await;
+        etcd_hashes::compare(app, &member.reporter.comparisons).await?;
+    }
     raise::before_serving(app).await.map_err(StartError::from)?;
     let _is_first = app.probes.has_checked_data.set(());
     Ok(())

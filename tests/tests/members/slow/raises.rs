@@ -14,6 +14,7 @@ use kelson_tests::tools::{
 };
 
 use crate::nightly::changes::{backup, has_backup, put, saved};
+use crate::slow::admission;
 use crate::slow::restores::finds;
 use crate::slow::timelines::{ctl, hourly};
 
@@ -217,4 +218,28 @@ fn an_outdated_list_of_members_is_not_restored() {
         .expect("a flag")
         .replace('\'', "");
     assert_contains(kelson(restore.into_iter().chain([saved.as_str()])).err, "added member m2");
+}
+
+#[test]
+fn two_members_with_the_same_revision_and_other_keys_wait_for_the_third() {
+    let binary = kelson_binary();
+    let mut cluster = Cluster::reserved(&binary, 3);
+    for (value, members) in [("a", &[0, 1][..]), ("b", &[2])] {
+        let source = start::cluster(1, &[]);
+        admission::ctl(&source, 0, &format!("put key {value}"));
+        admission::save(&source, "saved");
+        for member in members {
+            restore_member(&binary, &source.dir().join("saved"), &cluster, *member, &[]);
+        }
+    }
+    for member in [0, 2] {
+        cluster.spawn(member);
+    }
+    for member in [0, 2] {
+        cluster.wait_for_log(member, "none has a majority");
+        assert_ne!(kelson_at(&cluster.endpoint(member), "get key").code, Some(0));
+    }
+    cluster.spawn(1);
+    assert_eq!(admission::ctl(&cluster, 0, "get key"), "key\na\n");
+    assert!(!cluster.wait_end(2).success());
 }
