@@ -86,7 +86,11 @@ pub(crate) fn setting(matches: &ArgMatches, flag: &str) -> Option<String> {
         Some(file) => file.get(name).map(str::to_owned),
         None => std::env::var(variable).ok(),
     };
-    let inherited = || of_member().filter(|_| !matches.contains_id("from"));
+    // The member's key and S3 settings belong to the member's repository, not to another one.
+    let from = matches.get_raw("from").and_then(Iterator::last).and_then(|from| from.to_str());
+    let is_members =
+        from.is_none() || from == member_config::of(matches).and_then(|it| it.get("backup-to"));
+    let inherited = || of_member().filter(|_| is_members);
     let is_given = matches.value_source(flag) == Some(ValueSource::CommandLine);
     let given = matches.get_raw(flag).filter(|_| is_given).and_then(Iterator::last);
     given

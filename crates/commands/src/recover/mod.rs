@@ -69,16 +69,16 @@ fn recover(flags: Flags<'_>) -> Result<(), Failure> {
     };
     let of_member = member_config::data_dir(flags.0).map_err(Failure::error)?;
     let dirs = of_member.map_or_else(|| flags.texts("data-dir"), |dir| vec![dir.to_owned()]);
-    if let [dir] = &dirs[..]
-        && let Some(owner) = Owner::of(flags.0, Path::new(dir))
-    {
-        owner.impersonate().map_err(Failure::error)?;
-    }
+    // A survivor reads the secret key of the backups first, which may belong to root.
+    let is_deferred = flags.is_on("survivor") && !flags.is_on("skip-damaged");
     let writes =
         flags.is_on("survivor") || flags.is_on("skip-damaged") || !flags.text("rejoin").is_empty();
-    if writes && !flags.is_on("dry-run") {
-        let mut paths = dirs.iter().map(Path::new);
-        paths.try_for_each(crate::tools::refuse_other_owner).map_err(Failure::error)?;
+    for dir in dirs.iter().map(Path::new).filter(|_| writes && !flags.is_on("dry-run")) {
+        match Owner::of(flags.0, dir) {
+            Some(_) if is_deferred => {}
+            Some(owner) => owner.impersonate().map_err(Failure::error)?,
+            None => crate::tools::refuse_other_owner(dir).map_err(Failure::error)?,
+        }
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(Failure::error)?;

@@ -4,11 +4,13 @@ use std::io::{BufRead, IsTerminal, Write};
 use std::path::Path;
 
 use kelson_member::{PeerAnswer, Revisions, make_survivor, skip_revisions};
+use kelson_storage::Access;
 
 use super::args::Flags;
 use super::backups;
 use super::inspect::{Found, Inspection, name};
 use crate::ctl::Failure;
+use crate::member_config::Owner;
 use crate::tools::progress::report_io;
 
 pub(super) fn survivor(flags: Flags<'_>, inspection: &Inspection) -> Result<(), Failure> {
@@ -17,7 +19,8 @@ pub(super) fn survivor(flags: Flags<'_>, inspection: &Inspection) -> Result<(), 
     if let Some(refusal) = &found.survey.unfit_to_survive {
         return Err(Failure::error(refusal));
     }
-    let data_dir = || kelson_etcd_files::open_member(Path::new(dir)).map_err(Failure::error);
+    let data_dir =
+        || kelson_etcd_files::inspect_member(Path::new(dir), Access::Read).map_err(Failure::error);
     let floor = backups::check(flags, Path::new(dir))?;
     if found.survey.is_alone() {
         if !flags.is_on("dry-run") && data_dir()?.is_recovering().map_err(Failure::error)? {
@@ -67,6 +70,7 @@ pub(super) fn survivor(flags: Flags<'_>, inspection: &Inspection) -> Result<(), 
 /// `floor` is the highest revision that the backups know.
 pub(super) fn go_on_alone(flags: Flags<'_>, found: &Found, floor: i64) -> Result<(), Failure> {
     let dir = Path::new(&found.dir);
+    Owner::of(flags.0, dir).iter().try_for_each(Owner::impersonate).map_err(Failure::error)?;
     let revisions = match flags.0.get_one::<u64>("bump-revision") {
         None => Revisions::RaiseAbove(floor),
         Some(0) => Revisions::Keep,

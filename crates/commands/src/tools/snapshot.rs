@@ -18,7 +18,7 @@ use kelson_member::{Restore, RestoreError, Revisions};
 use kelson_migration::{Export, HandBack};
 use kelson_report::text::quoted;
 use kelson_storage::offline::StoppedMember;
-use kelson_storage::{Identity, Imported};
+use kelson_storage::{Identity, Imported, OpenError};
 use serde_json::Value;
 
 use super::args::quota_rule;
@@ -123,12 +123,20 @@ pub(crate) fn check_peers(
     let is_listed =
         |member: &Member| request.initial_cluster.iter().any(|(name, _)| *name == member.name);
     let is_missing = |member: &Member| !member.name.is_empty() && !is_listed(member);
+    // Whether the list has the member's name at one of its saved URLs; `None` if it lacks the name.
+    let is_in_place = |member: &Member| {
+        let (_, urls) = request.initial_cluster.iter().find(|(name, _)| *name == member.name)?;
+        Some(urls.iter().any(|url| member.peer_ur_ls.contains(url)))
+    };
+    // If all members have other URLs, the cluster is restored on other machines.
+    let has_stale_url =
+        [true, false].iter().all(|it| former.iter().any(|m| is_in_place(m) == Some(*it)));
     if is_from_file
         && former.iter().any(|it| it.name == request.name)
-        && former.iter().any(is_missing)
+        && (former.iter().any(is_missing) || has_stale_url)
     {
         return Err(format!(
-            "the cluster had members that this member's configuration does not list. Give all members the same one of\n  \
+            "the cluster had members that this member's configuration does not list, or lists at other URLs. Give all members the same one of\n  \
              --initial-cluster={} (as saved)\n  --initial-cluster={} (as configured)",
             quoted(&saved),
             quoted(&configured)
@@ -197,6 +205,9 @@ pub(crate) fn carry_out<Findings>(
     let signals = Postponed::new().map_err(ToolError::new)?;
     let decompress = |part: &Path| {
         unfinished = Some(signals.doom(part));
+        // Whatever an interruption leaves must not belong to root, or the member could not start.
+        let given = owner.as_ref().map_or(Ok(()), |owner| owner.give(part));
+        given.map_err(|error| OpenError::io("change the owner of", part, error))?;
         decompress(part)
     };
     let restored = kelson_member::restore(request, decompress, survey, decide, &mut |done| {
