@@ -344,6 +344,9 @@ mod slow {
         let leader = cluster.leader().await;
         let mut leases = LeaseClient::new(cluster.channel(leader));
         let mut during = leases.clone();
+        // A new leader adds a grace to the leases that it finds. After this renewal, it adds none.
+        grant(&mut leases, 3, TTL).await;
+        renew(&mut leases, 3).await.expect("an answer");
         grant(&mut leases, 1, TTL).await;
         grant(&mut leases, 2, TTL).await;
         let granted = Instant::now();
