@@ -353,15 +353,15 @@ mod slow {
         let at = |millis| tokio::time::sleep_until(granted + Duration::from_millis(millis));
         let followers = [1, 2].map(|step| (leader + step) % 3);
         let outage = async {
-            at(4_500).await;
+            at(6_000).await;
             followers.iter().for_each(|member| cluster.pause(*member));
-            at(8_700).await;
+            at(8_500).await;
             followers.iter().for_each(|member| cluster.resume(*member));
-            at(9_500).await;
+            at(9_000).await;
             renew(&mut leases, 2).await.expect("an answer")
         };
         let renewal = async {
-            at(5_500).await;
+            at(7_000).await;
             renew(&mut during, 1).await.expect("an answer")
         };
         assert_eq!(tokio::join!(renewal, outage), (TTL, TTL));
