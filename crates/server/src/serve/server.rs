@@ -480,8 +480,10 @@ async fn check_imported_data(member: &RunningMember, compares: bool) -> Result<(
     revisions.transpose()?;
     keys.and_then(Result::ok).transpose()?;
     let own = app.node.status().member_id;
-    // No majority says yet whose keys are right, so neither side serves.
-    while is_unconfirmed && member.reporter.comparisons.lock().doubts.contains_key(&own) {
+    // No majority says yet whose keys are right, so a restored member waits. A migrated member has served its keys
+    // as etcd, and to hold it back would only cause an outage.
+    let is_restored = is_unconfirmed && app.reader.restored_at().is_some();
+    while is_restored && member.reporter.comparisons.lock().doubts.contains_key(&own) {
         tokio::time::sleep(DISPUTE_PAUSE).await;
         etcd_hashes::compare(app, &member.reporter.comparisons).await?;
     }

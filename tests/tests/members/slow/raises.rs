@@ -237,7 +237,8 @@ fn two_members_with_the_same_revision_and_other_keys_wait_for_the_third() {
     }
     for member in [0, 2] {
         cluster.wait_for_log(member, "none has a majority");
-        assert_ne!(kelson_at(&cluster.endpoint(member), "get key").code, Some(0));
+        let endpoint = format!("--endpoints={}", cluster.endpoint(member));
+        assert_ne!(kelson(["get", "key", &endpoint, "--command-timeout=3s"]).code, Some(0));
     }
     cluster.spawn(1);
     assert_eq!(admission::ctl(&cluster, 0, "get key"), "key\na\n");
