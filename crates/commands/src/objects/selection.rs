@@ -200,9 +200,13 @@ impl<'a> Selection<'a> {
             let unmarked = container
                 .filter(|_| deletion.object.is_opaque)
                 .and_then(|at| deletion.object.version_before(all[at].deletion.earliest()));
+            // An undo writes the container last. If the container is still missing, the undo was interrupted, and a
+            // second deletion is the garbage collector's, also where encryption hides the owner.
+            let is_undone = deletion.undone.is_some()
+                && container.is_none_or(|at| all[at].deletion.undone.is_some());
             let doubt = if earlier.len() > 1 {
                 Some(Doubt::Several(earlier.iter().map(|it| it.deletion.began).collect()))
-            } else if deletion.undone.is_some() && index.is_deleted_after(deletion) {
+            } else if is_undone && index.is_deleted_after(deletion) {
                 Some(Doubt::DeletedAgain)
             } else {
                 deletion.possible_mark.filter(|_| unmarked.is_none()).map(Doubt::MaybeMarked)
