@@ -30,7 +30,7 @@ pub(super) struct Past<'a> {
 impl<'a> Past<'a> {
     pub(super) fn of(live: &'a Live<'a>, key: &'a Bytes) -> Result<Self, String> {
         let mut past = Self { live, key, first: 1, last: live.header()?.revision };
-        // No call tells the revision of the last compaction.
+        // No RPC returns the compact revision, so a binary search finds the first readable revision.
         let mut readable = past.last;
         while past.first < readable {
             let middle = past.first.midpoint(readable);

@@ -24,7 +24,7 @@ const PARTS_MAX: usize = 10;
 /// A deletion, or a suggested interval with several.
 #[derive(Clone, Serialize)]
 pub(crate) struct Row {
-    /// It did not begin before this.
+    /// The earliest time at which the deletion can have begun.
     time: Option<UtcTime>,
     /// It is missing now, and was deleted at an unknown time after the snapshot.
     is_later: bool,

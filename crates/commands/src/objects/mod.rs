@@ -140,7 +140,7 @@ fn write_paused(
 ) -> Result<(), String> {
     if plan.needs_pause() {
         pause.begin(live)?;
-        // The controllers have gone on until now.
+        // The controllers may change objects until the pause begins, so the plan is decided again.
         plan.decide(live, pause, has_waited)?;
     }
     write::all(live, pause, plan)?;

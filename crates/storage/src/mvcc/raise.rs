@@ -133,7 +133,7 @@ impl Reader {
     pub fn fingerprint_at(&self, index: u64) -> Option<StateFingerprint> {
         let at = self.state.journal.lock().after_entry(index)?;
         let raised_from = match self.raised() {
-            // The state has forgotten the raise before this one.
+            // The state records only the latest raise, so the raise in force at `index` is unknown.
             Some(raised) if raised.index > index => return None,
             raised => raised.map_or(0, |raised| raised.from),
         };

@@ -13,15 +13,15 @@ mod tests;
 /// What becomes of a selected key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// It is gone or terminating, and is written.
+    /// The object is deleted or terminating, and the undo writes the saved version.
     Create,
-    /// It exists, and gets its saved content. It keeps its status.
+    /// The object exists. The undo writes the saved content and keeps the present status.
     Revert,
-    /// It is written over another object or another value.
+    /// The undo overwrites another object or another value under the same key.
     Replace,
-    /// It is a Job that has failed because its pods were deleted, and gets the status that it had before.
+    /// The Job has failed because its pods were deleted. The undo restores its earlier status.
     Resume,
-    /// It can be decided only when its old pods are gone.
+    /// The decision waits until the old pods of the object are deleted.
     Wait,
     /// The cluster has it.
     Exists,
