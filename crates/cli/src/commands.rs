@@ -4,9 +4,9 @@
 use std::process::ExitCode;
 
 use clap::Command;
-use kelson_commands::{
-    backup, ctl, finalize, hand_back, insight, log, mirror, preflight, recover, tools, undo,
-};
+use kelson_commands::diagnostics::{self, log};
+use kelson_commands::migration::{finalize, hand_back, mirror, preflight};
+use kelson_commands::{backup, etcdctl, etcdutl, recover, undo};
 
 use crate::bench;
 
@@ -53,19 +53,19 @@ const DAILY: [(&str, &str); 11] = [
 ];
 
 /// Runs the command that the arguments name. All of etcd's own arguments begin with a dash, so none of
-/// them is a command. `ctl` has taken the requests to a cluster before.
+/// them is a command. `etcdctl` has taken the requests to a cluster before.
 pub(crate) fn run(binary: &str, arguments: &[String]) -> Option<ExitCode> {
     let first = arguments.first().map_or("", String::as_str);
     if first == "ctl" {
-        return Some(tools::run("etcdctl", &arguments[1..], COMMIT).unwrap_or(ExitCode::FAILURE));
+        return Some(etcdutl::run("etcdctl", &arguments[1..], COMMIT).unwrap_or(ExitCode::FAILURE));
     }
     if let Some((.., run)) = SINGLE.iter().find(|(name, ..)| *name == first) {
         return Some(run(arguments));
     }
-    if insight::tree().find_subcommand(first).is_some() {
-        return Some(insight::run(arguments));
+    if diagnostics::tree().find_subcommand(first).is_some() {
+        return Some(diagnostics::run(arguments));
     }
-    tools::run(binary, arguments, COMMIT)
+    etcdutl::run(binary, arguments, COMMIT)
 }
 
 /// The commands under the headings of the help.
@@ -73,12 +73,12 @@ fn groups() -> [(&'static str, Vec<Command>); 4] {
     let of = |tree: Command| tree.get_subcommands().cloned().collect();
     let single = SINGLE.map(|(name, about, _)| Command::new(name).about(about));
     let whole = Command::new("ctl").about("Is etcdctl, which also takes flags before its command.");
-    let requests = Vec::from_iter(std::iter::once(whole).chain(ctl::short_commands()));
-    let mut files: Vec<Command> = of(tools::tree());
+    let requests = Vec::from_iter(std::iter::once(whole).chain(etcdctl::short_commands()));
+    let mut files: Vec<Command> = of(etcdutl::tree());
     files.retain(|tool| requests.iter().all(|request| request.get_name() != tool.get_name()));
     [
         ("Whole clusters", single.into()),
-        ("Diagnostics", of(insight::tree())),
+        ("Diagnostics", of(diagnostics::tree())),
         ("The commands of etcdctl", requests),
         ("The files of a member that does not run", files),
     ]
@@ -146,15 +146,16 @@ pub(crate) fn hint(arguments: &[String], is_kelson: bool) -> Option<String> {
         Command::new("kelson").subcommands(groups().into_iter().flat_map(|(_, commands)| commands));
     if first.starts_with('-') {
         let flag = first.trim_start_matches('-').split('=').next();
-        let is_for_clients = ctl::args::global_flags().iter().any(|known| known.get_long() == flag)
-            && kelson_config::FLAGS.iter().all(|known| Some(known.name) != flag);
+        let is_for_clients =
+            etcdctl::args::global_flags().iter().any(|known| known.get_long() == flag)
+                && kelson_config::FLAGS.iter().all(|known| Some(known.name) != flag);
         let name =
             arguments.iter().find(|word| is_for_clients && tree.find_subcommand(word).is_some())?;
         return Some(format!(
             "Error: the command comes first, as in 'kelson {name} --endpoints HOST:PORT'"
         ));
     }
-    Some(match ctl::args::nearest_command(&tree, first) {
+    Some(match etcdctl::args::nearest_command(&tree, first) {
         near if near.is_empty() => {
             format!("Error: unknown command {first:?}; 'kelson help commands' lists all")
         }

@@ -15,7 +15,7 @@ mod commands;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use kelson_commands::{ctl, eprintln};
+use kelson_commands::{eprintln, etcdctl};
 use kelson_config::version;
 use kelson_config::{ConfigError, Invocation, LoadedConfig, Notice};
 use kelson_server::{logging, serve};
@@ -39,7 +39,7 @@ fn main() -> ExitCode {
         allocator::restore_huge_pages();
     }
     // The client comes before `clear_program_path`, because it starts programs that the user names.
-    if let Some(code) = ctl::run(&binary, &words) {
+    if let Some(code) = etcdctl::run(&binary, &words) {
         return code;
     }
     clear_program_path();

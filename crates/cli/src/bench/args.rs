@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
-use kelson_commands::ctl::args::{duration, global_flags, number, switch, text};
+use kelson_commands::etcdctl::args::{duration, global_flags, number, switch, text};
 
 const ABOUT: &str = "\
 Measures a cluster of etcd or Kelson.

@@ -6,8 +6,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
-use kelson_commands::ctl::signals::StopSignals;
-use kelson_commands::tools::progress::{Progress, Unit};
+use kelson_commands::common::progress::{Progress, Unit};
+use kelson_commands::common::signals::StopSignals;
 use procfs::process::Process;
 use tokio::sync::watch;
 

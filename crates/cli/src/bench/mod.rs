@@ -26,10 +26,10 @@ mod work;
 use std::io::Write;
 use std::process::ExitCode;
 
-use kelson_commands::ctl::Failure;
-use kelson_commands::ctl::settings::Settings;
-use kelson_commands::ctl::signals::StopSignals;
+use kelson_commands::common::failure::Failure;
+use kelson_commands::common::signals::StopSignals;
 use kelson_commands::eprint;
+use kelson_commands::etcdctl::settings::Settings;
 use serde_json::{Map, Value};
 
 use args::Flags;

@@ -4,9 +4,9 @@ use clap::{Arg, ArgAction, ArgGroup, Command, value_parser};
 use kelson_backup::{BackupName, UtcTime};
 use kelson_config::parse_long_duration;
 
-use crate::ctl::args::connection_flags;
-use crate::member_config;
-use crate::tools::args::restore_flags;
+use crate::common::member_config;
+use crate::etcdctl::args::connection_flags;
+use crate::etcdutl::args::restore_flags;
 
 const ABOUT: &str = "\
 Backups that a cluster has made by itself (--backup-to). They are in a directory or a bucket, each with a

@@ -16,11 +16,11 @@ use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
 use super::{catalog, point, scratch, target, work_dir};
-use crate::live::Live;
-use crate::objects::listing::Nearby;
-use crate::objects::{self, Deletions, History, Keys, Policy, Request};
-use crate::room::{Room, lacks_room};
-use crate::tools::report_io;
+use crate::common::progress::report_io;
+use crate::common::room::{Room, lacks_room};
+use crate::restore::listing::Nearby;
+use crate::restore::live::Live;
+use crate::restore::{self, Deletions, History, Keys, Policy, Request};
 
 /// Three times the default of `--backup-lag`.
 const SAVED_WITHIN: Duration = Duration::from_secs(15);
@@ -76,7 +76,7 @@ pub(super) fn restore(
         command: &format!("kelson backup restore-keys {}{switches}{point}{flags}", quoted(name)),
     };
     let nearby = Nearby::find(&live, &deletions, &selection, &flags)?;
-    objects::restore(&mut live, &history, &selection, &nearby, &request, &|| Ok(()))?;
+    restore::restore(&mut live, &history, &selection, &nearby, &request, &|| Ok(()))?;
     Ok(String::new())
 }
 

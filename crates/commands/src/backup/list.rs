@@ -5,7 +5,7 @@ use kelson_backup::{Backup, BackupError, Found, Repository};
 use kelson_report::text::columns;
 use serde_json::{Value, json};
 
-use crate::tools::human;
+use crate::common::print::human;
 
 pub(super) fn list(repository: &Repository, wants_json: bool) -> Result<String, String> {
     let read = Catalog::read(repository).map_err(|error| error.to_string())?;

@@ -24,9 +24,9 @@ use kelson_backup::{BucketSettings, Keep, Repository, RestoreTarget, UtcTime};
 use kelson_config::FlagValue as _;
 use tokio::runtime::Runtime;
 
-use crate::interrupt::Scratch;
-use crate::member_config;
-use crate::tools::out;
+use crate::common::interrupt::Scratch;
+use crate::common::member_config;
+use crate::common::print::out;
 pub(crate) use args::{
     controllers_stopped, from as repository_flags, origin as origin_flags, time as parse_time, yes,
 };

@@ -7,9 +7,9 @@ use kelson_api::peer::{BackupOffRequest, BackupReply, BackupRequest};
 use kelson_client::CallError;
 use tonic::Code;
 
-use crate::ctl::Failure;
-use crate::ctl::settings::Settings;
-use crate::tools::progress::{Progress, Unit};
+use crate::common::failure::Failure;
+use crate::common::progress::{Progress, Unit};
+use crate::etcdctl::settings::Settings;
 
 pub(super) async fn now(matches: &ArgMatches) -> Result<String, Failure> {
     let settings = Settings::read(matches).await?;

@@ -9,8 +9,8 @@ use kelson_report::text::quoted;
 use kelson_storage::Position;
 
 use super::target;
-use crate::room::{Room, lacks_room};
-use crate::tools::progress::{Progress, Unit};
+use crate::common::progress::{Progress, Unit};
+use crate::common::room::{Room, lacks_room};
 
 fn until(matches: &ArgMatches) -> Until {
     if let Some(&revision) = matches.get_one("to-revision") {

@@ -10,8 +10,8 @@ use kelson_etcd_files::{Database, ImportTarget};
 use kelson_member::{Restore, RestoreError, Revisions};
 
 use super::{catalog, point};
-use crate::interrupt::Scratch;
-use crate::tools::snapshot::{
+use crate::common::interrupt::Scratch;
+use crate::etcdutl::snapshot::{
     carry_out, check_peers, member_list, restore_options, warn_about_unused_flags,
 };
 

@@ -7,8 +7,9 @@ use serde::Serialize;
 
 use super::point::age;
 use super::{catalog, scratch, target, wants_json, work_dir};
-use crate::tools::progress::{Progress, Unit};
-use crate::tools::{out, report_io};
+use crate::common::print::out;
+use crate::common::progress::report_io;
+use crate::common::progress::{Progress, Unit};
 
 /// What was found out before the first error. Its fields are those of `-w json`.
 #[derive(Default, Serialize)]

@@ -2,8 +2,9 @@
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::ctl::args::{global_flags, switch, text};
-use crate::{backup, member_config};
+use crate::backup;
+use crate::common::member_config;
+use crate::etcdctl::args::{global_flags, switch, text};
 
 const ABOUT: &str = "\
 Shows what stopped members hold, and brings back a cluster that has lost its quorum.

@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 
 use super::args::Flags;
 use crate::backup;
-use crate::ctl::Failure;
+use crate::common::failure::Failure;
 
 /// Returns the highest revision that the repository knows; 0 without one.
 ///

@@ -17,9 +17,9 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::args::Flags;
-use crate::ctl::Failure;
-use crate::tools::progress::report_io;
-use crate::tools::table;
+use crate::common::failure::Failure;
+use crate::common::print::table;
+use crate::common::progress::report_io;
 
 /// The given members, and the answers of all others.
 pub(super) struct Inspection {

@@ -16,8 +16,8 @@ use std::process::ExitCode;
 
 use clap::Command;
 
-use crate::ctl::Failure;
-use crate::member_config::{self, Owner};
+use crate::common::failure::Failure;
+use crate::common::member_config::{self, Owner};
 use args::Flags;
 use inspect::Inspection;
 
@@ -48,7 +48,7 @@ fn run_command(
             return ExitCode::from(USAGE);
         }
         Err(help) => {
-            crate::tools::out(&help.to_string());
+            crate::common::print::out(&help.to_string());
             return ExitCode::SUCCESS;
         }
     };
@@ -77,7 +77,7 @@ fn recover(flags: Flags<'_>) -> Result<(), Failure> {
         match Owner::of(flags.0, dir) {
             Some(_) if is_deferred => {}
             Some(owner) => owner.impersonate().map_err(Failure::error)?,
-            None => crate::tools::refuse_other_owner(dir).map_err(Failure::error)?,
+            None => crate::etcdutl::refuse_other_owner(dir).map_err(Failure::error)?,
         }
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -95,6 +95,6 @@ fn recover(flags: Flags<'_>) -> Result<(), Failure> {
     if flags.is_on("survivor") {
         return survivor::survivor(flags, &inspection);
     }
-    crate::tools::out(&if is_json { inspection.json() } else { inspection.text() });
+    crate::common::print::out(&if is_json { inspection.json() } else { inspection.text() });
     Ok(())
 }

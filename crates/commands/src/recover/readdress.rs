@@ -8,12 +8,12 @@ use kelson_config::parse_members;
 
 use super::args::Flags;
 use super::inspect::{name, read, unreadable};
-use crate::ctl::Failure;
+use crate::common::failure::Failure;
 
 pub(super) fn readdress(flags: Flags<'_>) -> Result<(), Failure> {
     let dir = flags.text("data-dir");
     let data_dir = Path::new(&dir);
-    crate::tools::refuse_other_owner(data_dir).map_err(Failure::error)?;
+    crate::etcdutl::refuse_other_owner(data_dir).map_err(Failure::error)?;
     let given = parse(&flags.texts("addresses")).map_err(Failure::error)?;
     let survey = read(&dir).map_err(|error| unreadable(&dir, &error))?;
     if survey.identity.is_none() || survey.last.is_none() || survey.members.is_empty() {

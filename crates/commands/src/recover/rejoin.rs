@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use super::args::Flags;
 use super::inspect::{read, unreadable};
-use crate::ctl::settings::Settings;
-use crate::ctl::{Failure, FailureKind};
+use crate::common::failure::{Failure, FailureKind};
+use crate::etcdctl::settings::Settings;
 
 /// Time limit of each request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);

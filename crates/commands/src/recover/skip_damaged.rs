@@ -10,9 +10,9 @@ use tokio::runtime::Runtime;
 use super::args::Flags;
 use super::inspect::{Inspection, name};
 use super::survivor::{confirm, go_on_alone, next_steps};
-use crate::ctl::Failure;
-use crate::interrupt::Scratch;
-use crate::tools::losses::salvage;
+use crate::common::failure::Failure;
+use crate::common::interrupt::Scratch;
+use crate::etcdutl::losses::salvage;
 
 /// Returns false if the member needs none of this.
 pub(super) fn recover(

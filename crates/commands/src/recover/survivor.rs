@@ -9,9 +9,9 @@ use kelson_storage::Access;
 use super::args::Flags;
 use super::backups;
 use super::inspect::{Found, Inspection, name};
-use crate::ctl::Failure;
-use crate::member_config::Owner;
-use crate::tools::progress::report_io;
+use crate::common::failure::Failure;
+use crate::common::member_config::Owner;
+use crate::common::progress::report_io;
 
 pub(super) fn survivor(flags: Flags<'_>, inspection: &Inspection) -> Result<(), Failure> {
     let found = choose(inspection)?;

@@ -3,9 +3,9 @@
 use clap::{Arg, ArgAction, ArgGroup, Command, value_parser};
 use kelson_backup::UtcTime;
 
+use super::sources;
 use crate::backup;
-use crate::ctl::args::connection_flags;
-use crate::sources;
+use crate::etcdctl::args::connection_flags;
 
 /// For the list of all commands.
 pub const ABOUT: &str = "Brings back objects of Kubernetes that were deleted or changed.";

@@ -8,9 +8,9 @@ use std::path::Path;
 use clap::ArgMatches;
 use kelson_kubernetes::Value;
 
-use crate::live::Live;
-use crate::objects::{History, Index, Layout, digest};
-use crate::sources::Source;
+use super::sources::Source;
+use crate::restore::live::Live;
+use crate::restore::{History, Index, Layout, digest};
 
 /// One snapshot, and what it has.
 pub(super) struct Chapter {

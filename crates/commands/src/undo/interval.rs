@@ -5,9 +5,9 @@ use std::ops::RangeInclusive;
 
 use super::args::Bound;
 use super::chapters::{Chapter, Chapters};
-use crate::live::Live;
-use crate::objects::Index;
-use crate::sources::Source;
+use super::sources::Source;
+use crate::restore::Index;
+use crate::restore::live::Live;
 
 /// The values of `--since` and `--until`.
 #[derive(Clone, Copy)]

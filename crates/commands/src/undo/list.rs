@@ -7,11 +7,11 @@ use clap::ArgMatches;
 use kelson_backup::{Until, UtcTime};
 
 use super::chapters::Chapters;
-use crate::live::Live;
-use crate::objects::listing::{self, Row};
-use crate::objects::{Deletion, Deletions};
-use crate::sources::Source;
-use crate::tools::out;
+use super::sources::Source;
+use crate::common::print::out;
+use crate::restore::listing::{self, Row};
+use crate::restore::live::Live;
+use crate::restore::{Deletion, Deletions};
 
 /// So far the list goes back at least, and further while it is empty. Unit: seconds.
 const RECENT: u64 = 3600;

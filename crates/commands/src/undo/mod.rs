@@ -2,6 +2,7 @@
 //!
 //! `args` defines the flags, and `chapters` reads a source from its end. `list` shows its deletions. `names` finds the
 //! keys of the named objects, `point` their deletions or their recovery point, and `interval` the revisions of an interval.
+//! `sources` provides the earlier versions of keys, also for `kelson history`.
 
 mod args;
 mod chapters;
@@ -9,6 +10,7 @@ mod interval;
 mod list;
 mod names;
 mod point;
+pub(crate) mod sources;
 
 use std::error::Error;
 use std::ops::RangeInclusive;
@@ -20,16 +22,16 @@ use kelson_storage::Position;
 use tokio::runtime::Runtime;
 
 use crate::backup;
-use crate::interrupt::end_on_signals;
-use crate::live::Live;
-use crate::objects::listing::Nearby;
-use crate::objects::{self, Deletions, Index, Policy, Request, Selection};
-use crate::sources::{self, Kept, Source};
+use crate::common::interrupt::end_on_signals;
+use crate::restore::listing::Nearby;
+use crate::restore::live::Live;
+use crate::restore::{self, Deletions, Index, Policy, Request, Selection};
 pub use args::ABOUT;
 use chapters::Chapters;
 use interval::Interval;
 use names::Names;
 use point::Found;
+use sources::{Kept, Source};
 
 /// Runs `kelson undo`. The first argument is its name.
 pub fn run(arguments: &[String]) -> ExitCode {
@@ -193,7 +195,7 @@ impl Wanted {
             None => Ok(()),
         };
         let nearby = Nearby::find(live, &all, &selection, flags)?;
-        objects::restore(live, &chapter.history, &selection, &nearby, &request, &proceed)?;
+        restore::restore(live, &chapter.history, &selection, &nearby, &request, &proceed)?;
         Ok(kept.filter(|_| !request.is_dry).map_or(Ok(()), |(kept, _)| kept.note_ended(&key))?)
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use clap::ArgMatches;
 
 use super::chapters::Chapter;
-use crate::objects::split_name;
+use crate::restore::split_name;
 
 /// The words of the command line, each a key or a `TYPE/NAME`.
 pub(super) struct Names {

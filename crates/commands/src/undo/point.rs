@@ -10,9 +10,9 @@ use kelson_report::text::shown;
 
 use super::chapters::{Chapter, Chapters};
 use super::names::Names;
-use crate::live::Live;
-use crate::objects::{Deletion, Deletions, listing};
-use crate::sources::Source;
+use super::sources::Source;
+use crate::restore::live::Live;
+use crate::restore::{Deletion, Deletions, listing};
 
 /// Suggested intervals in an error.
 const INTERVALS_MAX: usize = 5;

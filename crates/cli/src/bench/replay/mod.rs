@@ -17,12 +17,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kelson_api::etcdserverpb::{RangeRequest, StatusRequest};
-use kelson_commands::ctl::Failure;
-use kelson_commands::ctl::settings::Settings;
-use kelson_commands::ctl::signals::StopSignals;
+use kelson_commands::common::failure::Failure;
+use kelson_commands::common::print::table;
+use kelson_commands::common::progress::{Progress, Unit};
+use kelson_commands::common::signals::StopSignals;
 use kelson_commands::eprintln;
-use kelson_commands::tools::progress::{Progress, Unit};
-use kelson_commands::tools::table;
+use kelson_commands::etcdctl::settings::Settings;
 use procfs::process::Process;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
