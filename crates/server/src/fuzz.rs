@@ -16,8 +16,8 @@ use kelson_net::jwt;
 use crate::auth::authenticator;
 use crate::gateway::values::JsonSplitter;
 use crate::gateway::{json, read, routes};
-use crate::quota;
 use crate::services::validate;
+use crate::space::quota;
 
 /// Decodes bytes as a request; the first byte selects its type. Returns the command that a member
 /// would propose for it, or `None` if the request is refused or only reads.

@@ -5,34 +5,36 @@
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `metrics`: the metrics that code updates as events happen.
+//! - `metrics`: the registry, and the metrics that code updates as events happen.
 //! - `events`: the record of what has happened, such as elections and starts.
 //! - `logging`: where the log goes, and its format.
-//! - `activity`: who calls, what that costs and changes, and the limits that keep clients from hurting
-//!   others.
+//! - `clients`: statistics, audit log and traces of client calls, and the limits that protect clients from
+//!   each other.
 //! - `net`: everything between a socket and a service: listeners, connections to others.
 //! - `auth`: who makes a request: tokens and client certificates.
-//! - `app`: what every service and background task receives, above all the member itself.
+//! - `app`: what every service and task receives, above all the member itself.
+//! - `peers`: probes of the other members, the cluster version and the corruption checks.
 //! - `watch`: the way of events from the store to the streams of clients.
-//! - `quota`: what a request costs, and the alarm if the store is full.
+//! - `space`: the quota, full disks, the NOSPACE alarm, automatic compaction and defragmentation.
 //! - `lease`: the lessor, which decides when a lease ends.
-//! - `backups`: decides when a backup is made, and saves the changes between two.
-//! - `background`: the tasks that run without a request, such as compaction and probes.
-//! - `scrape`: the metrics that are read from the member when somebody asks for them.
-//! - `report`: what fills the cluster, what slows it and what is wrong with it.
-//! - `services`: the gRPC services for clients and for other members.
+//! - `services`: the gRPC services of etcd's API.
 //! - `gateway`: the same services as JSON over HTTP.
-//! - `http`: health checks, versions, metrics, the status page and the gateway's paths.
+//! - `migration`: clusters with etcd members, the rollback window and `kelson hand-back`.
+//! - `restore`: the checks of a restored or migrated member before it serves clients.
+//! - `backups`: decides when a backup is made, and saves the changes between two.
+//! - `scrape`: the metrics that are read from the member when somebody asks for them.
+//! - `diagnostics`: the reports for `kelson doctor`, `top` and the status page.
+//! - `http`: health checks, versions and metrics, and the routing of all HTTP paths.
 //! - `failpoints`: the HTTP endpoint that arms failpoints, in builds that have them.
 //! - `fuzz`: the bodies of the fuzz targets.
-//! - `serve`: starts all this, and stops it in order.
+//! - `serve`: creates the features, starts their tasks, and stops them in order.
 //! - `tests`: the tests that span several of these.
 
-mod activity;
 mod app;
 mod auth;
-mod background;
 mod backups;
+mod clients;
+mod diagnostics;
 mod events;
 #[cfg(feature = "failpoints")]
 pub mod failpoints;
@@ -43,12 +45,14 @@ mod http;
 mod lease;
 pub mod logging;
 mod metrics;
+mod migration;
 mod net;
-mod quota;
-mod report;
+mod peers;
+mod restore;
 mod scrape;
 pub mod serve;
 mod services;
+mod space;
 #[cfg(test)]
 mod tests;
 pub mod watch;

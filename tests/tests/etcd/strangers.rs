@@ -42,7 +42,9 @@ fn routes() -> BTreeSet<Route> {
     };
     let is_path =
         |text: &&str| text.bytes().all(|it| it.is_ascii_alphanumeric() || b"/._".contains(&it));
-    let handlers = sources("crates/server/src/http");
+    let handlers = ["http", "diagnostics/status", "migration"]
+        .map(|dir| sources(&format!("crates/server/src/{dir}")))
+        .concat();
     let paths =
         handlers.split("\"/").skip(1).filter_map(|rest| rest.split('"').next()).filter(is_path);
     let paths = paths.chain(["readyz?verbose", "livez?verbose"]).map(|path| format!("/{path}"));

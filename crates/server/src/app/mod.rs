@@ -2,12 +2,7 @@
 //! store, the limits and the metrics. Clones share the same state, and nothing here changes after
 //! startup.
 
-mod backup_health;
-pub(crate) mod binaries;
-mod disks;
 mod header;
-pub(crate) mod leader_quality;
-mod probes;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -19,13 +14,15 @@ use kelson_raft::Node;
 use kelson_storage::{Reader, repair, with_real_paths};
 use tokio::sync::watch;
 
-use crate::activity::Activity;
 use crate::auth::authenticator::Authenticator;
+pub(crate) use crate::backups::health::{BackupAbility, BackupHealth};
+use crate::clients::Activity;
 use crate::metrics::Metrics;
 use crate::metrics::peers::TrafficByUrl;
-pub(crate) use backup_health::{BackupAbility, BackupHealth};
+use crate::migration::binaries;
+pub(crate) use crate::peers::probes::Probes;
+use crate::space::disks;
 pub(crate) use header::header;
-pub(crate) use probes::Probes;
 
 /// The running member as seen by the services.
 #[derive(Clone)]

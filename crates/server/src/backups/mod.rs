@@ -6,8 +6,11 @@
 //! - `task` decides when the changes between two backups are saved.
 //! - `schedule` decides when a backup is due.
 
+pub(crate) mod health;
 mod leader;
+pub(crate) mod metrics;
 mod schedule;
+pub(crate) mod service;
 mod sharing;
 mod task;
 

@@ -31,8 +31,8 @@ use self::replies::{Replies, Texts};
 use self::routes::Route;
 use self::transcode::Text;
 use self::values::{JsonError, JsonSplitter};
-use crate::activity::budget::{ConnectionBudget, Reservation, SMALL, Use};
-use crate::activity::client::Remote;
+use crate::clients::budget::{ConnectionBudget, Reservation, SMALL, Use};
+use crate::clients::client::Remote;
 use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::{HalfClose, HttpResponse};
 

@@ -17,11 +17,11 @@ use tonic::{Code, Status};
 use super::json;
 use super::routes::Route;
 use super::transcode::{Text, Transcoder};
-use crate::activity::Activity;
-use crate::activity::budget::{Reservation, SMALL, Use};
-use crate::activity::call::{Blockage, Call};
-use crate::activity::job::Job;
-use crate::activity::stalls::Stalls;
+use crate::clients::Activity;
+use crate::clients::budget::{Reservation, SMALL, Use};
+use crate::clients::call::{Blockage, Call};
+use crate::clients::job::Job;
+use crate::clients::stalls::Stalls;
 use crate::net::listen::HttpResponse;
 
 /// A longer line comes in several chunks. Unit: bytes.

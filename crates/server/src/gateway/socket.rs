@@ -20,7 +20,7 @@ use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
 use super::transcode::Text;
 use super::{BodyChunks, Texts};
-use crate::activity::budget::CHUNK;
+use crate::clients::budget::CHUNK;
 use crate::net::listen::HttpResponse;
 
 /// Messages that may wait for the service to read them; beyond that, the client has to wait. Only

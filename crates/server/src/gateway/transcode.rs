@@ -7,7 +7,7 @@ use prost_reflect::{FieldDescriptor, MessageDescriptor};
 use tonic::Status;
 
 use super::json;
-use crate::activity::budget::{CHUNK, Reservation, SMALL};
+use crate::clients::budget::{CHUNK, Reservation, SMALL};
 use crate::net::direct::MESSAGE_HEADER;
 
 /// A part of a JSON value or line.

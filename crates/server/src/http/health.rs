@@ -9,6 +9,7 @@ use kelson_api::etcdserverpb::{AlarmType, RangeRequest};
 use super::{HttpState, error, method_not_allowed, with_type};
 use crate::app::App;
 use crate::net::listen::HttpResponse;
+use crate::net::plain_http::values;
 
 /// Content type of all responses here.
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -240,14 +241,6 @@ async fn healthy(
         check_disk(app)?;
     }
     read(state, app, is_serializable).await.map_err(|error| format!("RANGE ERROR:{error}"))
-}
-
-/// All values of a query parameter that may be repeated. Does not unescape: probes use plain names.
-pub(super) fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
-    query.split('&').filter_map(move |pair| {
-        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (key == name).then_some(value)
-    })
 }
 
 #[cfg(test)]

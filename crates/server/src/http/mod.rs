@@ -2,11 +2,8 @@
 //! peer port that tools use. Paths, bodies and status codes are those of etcd. Only those for members of
 //! etcd change state.
 
-mod etcd_peers;
 mod health;
 mod path;
-mod response;
-mod status;
 
 use std::io::Write;
 use std::sync::{Arc, OnceLock};
@@ -21,34 +18,22 @@ use kelson_raft::Standby;
 use serde_json::json;
 use tokio::sync::watch;
 
-use self::etcd_peers::EtcdPaths;
-use self::response::{body, error, method_not_allowed, not_found, redirect, with_type, wrong_host};
 use crate::app::App;
+use crate::diagnostics::Reporter;
+use crate::diagnostics::status;
 use crate::gateway::Gateway;
 use crate::lease::Lessor;
 use crate::metrics::Metrics;
+use crate::migration::etcd_peers::{self, EtcdPaths};
 use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
-use crate::report::Reporter;
+use crate::net::plain_http::{
+    ListenerKind, body, error, method_not_allowed, not_found, redirect, with_type, wrong_host,
+};
 use crate::scrape;
 
 /// Why the gateway refuses a client whose certificate names a user. Source: etcd.
 const NAME_IS_IGNORED: &str = "CommonName of client sending a request against gateway will be ignored \
                                and not used as expected";
-
-/// The kind of listener that a request arrived on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ListenerKind {
-    /// `--listen-client-urls` and `--listen-client-http-urls`.
-    Client {
-        /// Whether the connection is encrypted. TLS proves which host the client meant, so the Host
-        /// header needs no check.
-        is_tls: bool,
-    },
-    /// `--listen-metrics-urls`.
-    Metrics,
-    /// `--listen-peer-urls`.
-    Peer,
-}
 
 /// The HTTP handlers, with the state that they read.
 #[derive(Clone)]

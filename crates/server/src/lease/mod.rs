@@ -80,7 +80,7 @@ enum LeaderLocation {
 }
 
 impl Lessor {
-    /// Creates the lessor for the member of `app`; `background` runs it.
+    /// Creates the lessor for the member of `app`; `serve::tasks` runs it.
     #[must_use]
     pub(crate) fn new(app: &App) -> Self {
         Self {

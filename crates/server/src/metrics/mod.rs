@@ -3,7 +3,6 @@
 //! time, `grpc` counts gRPC calls, `peers` counts traffic between members, and `backups` has those of
 //! scheduled backups. Updating a metric never blocks a request.
 
-pub(crate) mod backups;
 pub(crate) mod grpc;
 pub(crate) mod peers;
 
@@ -18,6 +17,8 @@ use prometheus::{
     IntGaugeVec, Opts, Registry, TextEncoder, exponential_buckets,
 };
 use tonic::Code;
+
+use crate::backups::metrics as backups;
 
 /// All metrics that code updates itself. Fields are named like the metric, without `etcd_`.
 pub(crate) struct Metrics {
@@ -294,8 +295,8 @@ impl Drop for RunningOperation<'_> {
 }
 
 /// Creates and registers metrics. It panics if two have the same name, which is a bug in this file.
-struct MetricFactory<'a> {
-    registry: &'a Registry,
+pub(crate) struct MetricFactory<'a> {
+    pub(crate) registry: &'a Registry,
 }
 
 impl MetricFactory<'_> {
@@ -305,11 +306,11 @@ impl MetricFactory<'_> {
         metric
     }
 
-    fn counter(&self, name: &str, help: &str) -> IntCounter {
+    pub(crate) fn counter(&self, name: &str, help: &str) -> IntCounter {
         self.register(IntCounter::new(name, help))
     }
 
-    fn gauge(&self, name: &str, help: &str) -> IntGauge {
+    pub(crate) fn gauge(&self, name: &str, help: &str) -> IntGauge {
         self.register(IntGauge::new(name, help))
     }
 

@@ -8,9 +8,9 @@ use kelson_storage::logged_range;
 use prometheus::IntCounter;
 use tonic::{Code, Status};
 
-use crate::activity::Activity;
-use crate::activity::call::Call;
-use crate::activity::window::Sum;
+use crate::clients::Activity;
+use crate::clients::call::Call;
+use crate::clients::window::Sum;
 use crate::metrics::Metrics;
 use crate::metrics::grpc::{CODES, MethodMetrics};
 use crate::net::direct::MESSAGE_HEADER;

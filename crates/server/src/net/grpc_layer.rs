@@ -19,10 +19,10 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use crate::activity::Activity;
-use crate::activity::budget::CHUNK;
-use crate::activity::call::Call;
-use crate::activity::client::Remote;
+use crate::clients::Activity;
+use crate::clients::budget::CHUNK;
+use crate::clients::call::Call;
+use crate::clients::client::Remote;
 use crate::metrics::Metrics;
 use crate::net::counted_call::{CountedCall, Counters};
 use crate::net::direct::{DirectService, trailers};

@@ -3,7 +3,6 @@
 //! `/proc`.
 
 pub(crate) mod peers;
-mod rollback;
 mod usage;
 
 use std::fs;
@@ -22,7 +21,7 @@ use crate::metrics::Metrics;
 
 /// Metric families that are being collected.
 #[derive(Default)]
-struct MetricFamilies(Vec<MetricFamily>);
+pub(crate) struct MetricFamilies(Vec<MetricFamily>);
 
 /// The text of `/metrics`. `app` is `None` while the member is starting. `shows_prefixes` says whether
 /// the reader may know the names of keys.
@@ -137,7 +136,7 @@ fn consensus(families: &mut MetricFamilies, app: &App) {
         "Whether this member leads only while no other can.",
         f64::from(u8::from(app.node.avoids_leadership())),
     );
-    rollback::add(families, app);
+    crate::migration::metrics::add(families, app);
     families.gauge(
         "kelson_backups_expected",
         "1 from the first backup of the cluster until `kelson backup off`.",
@@ -474,7 +473,7 @@ impl MetricFamilies {
         self.0.push(family);
     }
 
-    fn gauge(&mut self, name: &str, help: &str, value: f64) {
+    pub(crate) fn gauge(&mut self, name: &str, help: &str, value: f64) {
         self.gauges(name, help, vec![(Vec::new(), value)]);
     }
 

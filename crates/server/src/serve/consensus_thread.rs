@@ -3,7 +3,7 @@
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::activity::job::Job;
+use crate::clients::job::Job;
 
 /// Dropping it ends its tasks.
 pub(super) struct ConsensusThread {

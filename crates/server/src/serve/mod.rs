@@ -3,11 +3,14 @@
 
 mod again;
 mod consensus_thread;
+pub(crate) mod discovery;
+pub(crate) mod member_query;
 mod memory;
 mod node_config;
 mod notify;
 mod repair;
 mod server;
+pub(crate) mod tasks;
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,16 +23,16 @@ use kelson_net::token::TokenProvider;
 use kelson_raft::{Ending, Node, StartError};
 use kelson_storage::OpenError;
 
-use crate::background::corruption::Inconsistent;
-use crate::background::etcd_hashes::DiffersFromEtcd;
-use crate::background::revisions::OtherRevision;
 use crate::events::STOP;
 use crate::metrics::peers::TrafficByUrl;
+use crate::migration::etcd_hashes::DiffersFromEtcd;
 use crate::net::dial::Dialer;
-use crate::net::discovery::DiscoveryError;
 use crate::net::shutdown::{Signals, StopSignal};
+use crate::peers::corruption::Inconsistent;
+use crate::peers::revisions::OtherRevision;
 use again::Reason;
 pub use again::failure_code;
+use discovery::DiscoveryError;
 pub use memory::memory_limit;
 use server::Server;
 

@@ -7,9 +7,9 @@ use kelson_config::{Config, Url};
 use kelson_net::dns::Resolver;
 use kelson_raft::NodeConfig;
 
+use super::discovery::{self, DiscoveryError};
 use super::{ServeError, again, memory, notify, texts};
 use crate::net::dial::Dialer;
-use crate::net::discovery::{self, DiscoveryError};
 use crate::net::shutdown::signal_guard;
 
 /// Number of heartbeats within which a leader on the same machine contacts a member that starts.

@@ -22,28 +22,36 @@ use tokio::task::JoinSet;
 use tonic::Status;
 
 use super::consensus_thread::ConsensusThread;
+use super::member_query;
 use super::node_config::{is_behind_proxy, node_config, sole_voter_wait};
+use super::tasks as background;
 use super::{ServeError, notify, texts};
-use crate::activity::Activity;
-use crate::activity::audit::Audit;
 use crate::app::App;
 use crate::auth::authenticator::Authenticator;
-use crate::background::{self, changes, corruption, etcd_hashes, peer_reads, raise, revisions};
 use crate::backups::{Backups, Schedule};
+use crate::clients::Activity;
+use crate::clients::audit::Audit;
+use crate::diagnostics::Reporter;
+use crate::diagnostics::changes;
+use crate::diagnostics::service::EarlyReport;
 use crate::events::{self, EventFile};
 use crate::gateway::Gateway;
-use crate::http::{HttpService, ListenerKind};
+use crate::http::HttpService;
 use crate::metrics::Metrics;
 use crate::metrics::peers::TrafficByUrl;
+use crate::migration::etcd_hashes;
+use crate::migration::{finalize, hand_back, rollback};
 use crate::net::dial::Dialer;
 use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::{ConnectionLimit, ConnectionRules, Listener, OverTls};
 use crate::net::peer_layer::PeerGrpcService;
+use crate::net::plain_http::ListenerKind;
 use crate::net::shutdown::Shutdown;
-use crate::quota;
-use crate::report::Reporter;
-use crate::services;
-use crate::services::insight::EarlyReport;
+use crate::peers::{corruption, revisions};
+use crate::restore::raise;
+use crate::space::quota;
+use crate::watch::peer_reads;
+use crate::{backups, diagnostics, services};
 
 /// Pause between two attempts to publish this member's name and client URLs.
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);
@@ -328,7 +336,7 @@ impl Server {
             app.probes.own_backups.note_no_schedule();
         }
         let routes = app.node.peer_routes();
-        let side = services::member_query::server(&app, background.lessor(), Arc::clone(&reporter));
+        let side = member_query::server(&app, background.lessor(), Arc::clone(&reporter));
         let routes = routes.add_service(side).add_service(peer_reads::server(&app));
         let routes = routes.add_service(background.lessor().times_server());
         let routes = routes.add_service(app.authenticator.peer_service());
@@ -394,10 +402,10 @@ impl Server {
         app.alarm_causes.earlier_start.store(quota::is_raised(app), Ordering::Release);
         let changes = changes::run(app.clone());
         let (routes, direct) = services::for_clients(app, member.background.lessor());
-        let routes = routes.add_service(services::migration::server(app));
-        let routes = routes.add_service(services::finalize::server(app));
-        let routes = routes.add_service(services::backup::server(app, member.backups.clone()));
-        let services = (routes.add_service(services::insight::server(&member.reporter)), direct);
+        let routes = routes.add_service(hand_back::server(app));
+        let routes = routes.add_service(finalize::server(app));
+        let routes = routes.add_service(backups::service::server(app, member.backups.clone()));
+        let services = (routes.add_service(diagnostics::service::server(&member.reporter)), direct);
         let slow = app.limits.warning_unary_request_duration;
         let metrics = Arc::clone(&self.metrics);
         let grpc = GrpcService::new(services, metrics, self.shutdown.clone(), slow);
@@ -417,7 +425,7 @@ impl Server {
         notify::log_failure(notify::notify("READY=1"));
         let after_window = async {
             if let Some(window) = window {
-                background::rollback::until_ended(app, window).await;
+                rollback::until_ended(app, window).await;
                 publish(app, config).await;
             }
             std::future::pending().await

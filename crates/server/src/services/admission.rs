@@ -10,10 +10,10 @@ use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
 use super::caller::Caller;
-use crate::activity::budget::Use;
-use crate::activity::call::Call;
 use crate::app::App;
 use crate::auth::authenticator::Credentials;
+use crate::clients::budget::Use;
+use crate::clients::call::Call;
 use crate::net::listen::ClientCommonName;
 
 /// After this many election timeouts without a leader, a stream that requires one ends.

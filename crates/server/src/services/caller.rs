@@ -8,9 +8,9 @@ use kelson_api::command::AuthInfo;
 use kelson_api::etcdserverpb::TxnRequest;
 use kelson_storage::Reader;
 
-use crate::activity::call::Call;
 use crate::app::App;
 use crate::auth::authenticator::Credentials;
+use crate::clients::call::Call;
 
 /// The caller of one request. A service must check it before it answers.
 #[must_use = "check the caller, or ignore it explicitly"]

@@ -20,7 +20,7 @@ use super::admission::Admission;
 use super::commands::change_members;
 use super::peer_urls;
 use crate::app::App;
-use crate::background::probe;
+use crate::peers::probe;
 
 /// How long a member must have been connected to count for a change. Source: etcd's
 /// `HealthInterval`. A probe may notice a connection later than etcd, which knows of it at once, so
@@ -28,13 +28,13 @@ use crate::background::probe;
 const STEADY: Duration = Duration::from_secs(5).saturating_sub(probe::RETRY);
 
 /// Lists and changes members.
-pub(super) struct ClusterService {
+pub(crate) struct ClusterService {
     app: App,
     admission: Admission,
 }
 
 impl ClusterService {
-    pub(super) fn new(app: &App) -> Self {
+    pub(crate) fn new(app: &App) -> Self {
         Self { app: app.clone(), admission: Admission::new(app) }
     }
 
@@ -59,7 +59,7 @@ impl ClusterService {
     }
 
     /// Removes a member whose data are damaged, and adds a new one with its URLs. Returns the new id.
-    pub(super) async fn replace(&self, request: ReplaceRequest) -> Result<u64, Status> {
+    pub(crate) async fn replace(&self, request: ReplaceRequest) -> Result<u64, Status> {
         let ReplaceRequest { cluster_id, old_id, peer_urls, is_learner } = request;
         if !self.app.limits.auto_heal {
             return Err(Status::permission_denied("it runs without --auto-heal"));

@@ -15,8 +15,8 @@ use kelson_storage::{CompactionTicket, Outcome, Reply};
 use tonic::Status;
 
 use super::caller::Caller;
-use crate::activity::call::Call;
 use crate::app::App;
+use crate::clients::call::Call;
 
 /// Takes a response out of the outcome of its command, with the store revision.
 macro_rules! response {

@@ -4,7 +4,7 @@
 use kelson_api::Error;
 use kelson_api::etcdserverpb::downgrade_request::DowngradeAction;
 
-use crate::background::version::Version;
+use crate::peers::version::Version;
 
 /// Answers a downgrade request, given the stored cluster version. Returns the response's `version`.
 ///

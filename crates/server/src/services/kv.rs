@@ -19,13 +19,13 @@ use tonic::{Request, Response, Status};
 
 use super::admission::{Admission, CallInfo};
 use super::{range_stream, reads, sizes, validate};
-use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::CHUNK;
-use crate::activity::call::{Audited, Call};
-use crate::activity::read_notices::is_further_page;
 use crate::app::App;
+use crate::clients::blocking::BlockingPool;
+use crate::clients::budget::CHUNK;
+use crate::clients::call::{Audited, Call};
 use crate::net::direct::{ChunkEncoder, DirectReply};
-use crate::quota::{self, Quota};
+use crate::space::quota::{self, Quota};
+use crate::watch::read_notices::is_further_page;
 
 /// Serves keys and values.
 pub(super) struct KvService {

@@ -22,11 +22,11 @@ use tonic::{Request, Response, Status, Streaming};
 use super::admission::{Admission, CallInfo, LeaderWatch};
 use super::caller::Caller;
 use super::error_texts;
-use crate::activity::budget::Use;
-use crate::activity::job::Job;
 use crate::app::App;
+use crate::clients::budget::Use;
+use crate::clients::job::Job;
 use crate::lease::Lessor;
-use crate::quota::{LEASE_COST, Quota};
+use crate::space::quota::{LEASE_COST, Quota};
 
 /// Most renewals of one stream that wait for the leader at a time.
 const OPEN_PER_STREAM: usize = 512;

@@ -12,10 +12,10 @@ use kelson_api::mvccpb::KeyValue;
 use kelson_storage::{Listing, Reader};
 use parking_lot::Mutex;
 
-use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::Use;
-use crate::activity::call::{Call, Listed};
-use crate::activity::job::Job;
+use crate::clients::blocking::BlockingPool;
+use crate::clients::budget::Use;
+use crate::clients::call::{Call, Listed};
+use crate::clients::job::Job;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 

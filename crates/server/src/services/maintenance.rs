@@ -18,8 +18,8 @@ use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
 use super::{downgrade, snapshot};
-use crate::activity::blocking::BlockingPool;
 use crate::app::App;
+use crate::clients::blocking::BlockingPool;
 
 /// Serves operators and their tools.
 pub(super) struct MaintenanceService {

@@ -4,30 +4,24 @@
 
 pub(crate) mod admission;
 pub(crate) mod error_texts;
-mod etcd_quota;
 mod hashing;
 pub(crate) mod watch;
 
 mod auth;
-pub(crate) mod backup;
 pub(crate) mod caller;
-mod cluster;
+pub(crate) mod cluster;
 mod commands;
 mod contender;
 mod contest;
 mod direct;
 mod downgrade;
 mod election;
-pub(crate) mod finalize;
 mod health;
-pub(crate) mod insight;
 mod kv;
 mod lease;
 mod listed;
 mod lock;
 mod maintenance;
-pub(crate) mod member_query;
-pub(crate) mod migration;
 pub(crate) mod peer_urls;
 mod range_stream;
 mod reads;
@@ -52,7 +46,7 @@ use tonic::service::Routes;
 use crate::app::App;
 use crate::lease::Lessor;
 use crate::net::direct::DirectService;
-use crate::quota::Quota;
+use crate::space::quota::Quota;
 
 /// Creates all services, in one router that answers with grpc-go's error texts, and the direct way
 /// to the most frequent methods. Call it once per process, inside the runtime: the watch service

@@ -12,11 +12,11 @@ use tonic::Status;
 
 use super::admission::LeaderWatch;
 use super::caller::ReadPermit;
-use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::{CHUNK, LARGE, Use};
-use crate::activity::call::Call;
-use crate::activity::job::Job;
 use crate::app::App;
+use crate::clients::blocking::BlockingPool;
+use crate::clients::budget::{CHUNK, LARGE, Use};
+use crate::clients::call::Call;
+use crate::clients::job::Job;
 
 /// The responses of one call.
 pub(super) type Chunks =

@@ -14,10 +14,10 @@ use tonic::Status;
 
 use super::listed::listed;
 use super::sizes::{self, Size};
-use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::{CHUNK, LARGE, Use};
-use crate::activity::call::Call;
-use crate::activity::throttle::Throttle;
+use crate::clients::blocking::BlockingPool;
+use crate::clients::budget::{CHUNK, LARGE, Use};
+use crate::clients::call::Call;
+use crate::clients::throttle::Throttle;
 
 /// A request that only reads.
 pub(super) trait Read: Send + Sync + 'static {

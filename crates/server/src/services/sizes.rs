@@ -14,8 +14,8 @@ use kelson_storage::{Listing, Reader};
 use tonic::Status;
 
 use super::caller::Caller;
-use crate::activity::budget::{CHUNK, Use};
-use crate::activity::call::Call;
+use crate::clients::budget::{CHUNK, Use};
+use crate::clients::call::Call;
 
 /// Memory of a key in a response, beside its bytes.
 const KEY_BYTES: usize = 160;

@@ -14,9 +14,9 @@ use tonic::Status;
 
 use super::admission::LeaderWatch;
 use super::caller::Caller;
-use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::Use;
-use crate::activity::job::Job;
+use crate::clients::blocking::BlockingPool;
+use crate::clients::budget::Use;
+use crate::clients::job::Job;
 
 /// Bytes in every chunk but the last. The size is etcd's; tools depend only on the whole file.
 const CHUNK_BYTES: usize = 32 * 1024;

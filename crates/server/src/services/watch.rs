@@ -24,8 +24,8 @@ use super::admission::{Admission, CallInfo, LeaderWatch};
 use super::caller::Caller;
 use super::error_texts::translate;
 use super::writer::writer;
-use crate::activity::budget::Use;
 use crate::app::App;
+use crate::clients::budget::Use;
 use crate::metrics::Metrics;
 use crate::net::direct::{MessagePart, into_body};
 use crate::watch::{

@@ -8,7 +8,7 @@ use futures::{Stream, StreamExt};
 use kelson_api::Message;
 use tonic::Status;
 
-use crate::activity::budget::CHUNK;
+use crate::clients::budget::CHUNK;
 use crate::net::direct::{MessagePart, Progress, ReplyStream, message_header};
 
 /// Writes the responses of a stream as bytes, about one chunk at a time.

@@ -23,14 +23,16 @@ use tonic::{Code, Request, Status};
 
 use crate::app::App;
 use crate::auth::authenticator::Authenticator;
-use crate::background::CorruptionChecks;
 use crate::gateway::Gateway;
-use crate::http::{HttpService, ListenerKind};
+use crate::http::HttpService;
 use crate::metrics::Metrics;
 use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::{ConnectionRules, Listener};
+use crate::net::plain_http::ListenerKind;
 use crate::net::shutdown::Shutdown;
-use crate::{background, services};
+use crate::serve::tasks as background;
+use crate::serve::tasks::CorruptionChecks;
+use crate::services;
 
 /// A member with a TLS listener.
 struct Member {

@@ -26,10 +26,11 @@ use tonic::{Code, Request, Status};
 
 use crate::app::App;
 use crate::auth::authenticator::Authenticator;
-use crate::background::CorruptionChecks;
 use crate::metrics::Metrics;
 use crate::metrics::peers::TrafficByUrl;
-use crate::{background, services};
+use crate::serve::tasks as background;
+use crate::serve::tasks::CorruptionChecks;
+use crate::services;
 
 /// Time limit for anything a test waits for.
 const DEADLINE: Duration = Duration::from_secs(30);

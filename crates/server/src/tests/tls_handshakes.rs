@@ -23,9 +23,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::net::discovery::service::discover;
 use crate::net::listen::{ConnectionLimit, ConnectionRules, Listener, OverTls};
 use crate::net::shutdown::Shutdown;
+use crate::serve::discovery::service::discover;
 
 fn revoke(authority: &Authority, serial: u64) -> String {
     let revoked = RevokedCertParams {

@@ -11,7 +11,7 @@ use kelson_storage::{EventBatch, EventSelection};
 use super::event::{BatchedRevision, encode_events, memory};
 use super::response::ReplyPart;
 use super::{HubHandle, WatchReply};
-use crate::activity::budget::{ConnectionBudget, Reservation, Use};
+use crate::clients::budget::{ConnectionBudget, Reservation, Use};
 
 pub(super) type ReplyParts = BoxStream<'static, Result<ReplyPart, Error>>;
 

@@ -11,8 +11,8 @@ use super::event::{event_bytes, memory};
 use super::slice_cache::{SliceCache, SliceKey};
 use super::watchers::Interest;
 use super::{HubHandle, IntervalIndex, KeyRange, SharedRevision, Tuning, WatchSource};
-use crate::activity::budget::{ConnectionBudget, Reservation, SMALL, Use};
-use crate::activity::call::WatchGauges;
+use crate::clients::budget::{ConnectionBudget, Reservation, SMALL, Use};
+use crate::clients::call::WatchGauges;
 
 pub(super) struct Slice {
     pub(super) events: Arc<SharedRevision>,

@@ -14,8 +14,8 @@ use prost::encoding::message;
 
 use super::IdMap;
 use super::watchers::Interest;
-use crate::activity::budget::Reservation;
-use crate::activity::call::WatchGauges;
+use crate::clients::budget::Reservation;
+use crate::clients::call::WatchGauges;
 
 /// The number of the events in a `WatchResponse`.
 const EVENTS_FIELD: u32 = 11;

@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 
 use super::event::memory;
 use super::listeners::Listeners;
+use super::read_notices::ReadNotices;
 use super::router::{Route, Router, Routes};
 use super::sharing::{Counted, Sharing};
 use super::subscription::{Delivery, HubHandle, HubRequest, Load, ProgressOrigin, Queue, Readers};
@@ -22,9 +23,8 @@ use super::watchers::Interest;
 use super::{
     BatchedRevision, IdMap, SharedRevision, StreamId, Tuning, WatchSource, WatchStats, WatcherKey,
 };
-use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::{Budget, CHUNK, ConnectionBudget};
-use crate::activity::read_notices::ReadNotices;
+use crate::clients::blocking::BlockingPool;
+use crate::clients::budget::{Budget, CHUNK, ConnectionBudget};
 
 /// Requests that the hub handles before it looks at the feed again.
 const REQUESTS_PER_SLICE: usize = 256;

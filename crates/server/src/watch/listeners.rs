@@ -8,9 +8,9 @@ use futures::future::OptionFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::read_notices::{Notice, READS_MAX, Topic};
 use super::watchers::Interest;
 use super::{StreamId, WatcherKey};
-use crate::activity::read_notices::{Notice, READS_MAX, Topic};
 
 /// The pause of a topic after it was told, for each of its watchers. It limits a topic to 10,000 notifications
 /// a second, however many reads and watchers it has, and delays no other topic.

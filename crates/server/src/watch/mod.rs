@@ -16,6 +16,8 @@ mod event;
 mod hub;
 mod interval_index;
 mod listeners;
+pub(crate) mod peer_reads;
+pub(crate) mod read_notices;
 mod response;
 mod router;
 mod sharing;

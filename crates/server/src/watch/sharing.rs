@@ -12,9 +12,9 @@ use super::event::memory;
 use super::router::{Route, Routes};
 use super::watchers::{EventFilter, Interest};
 use super::{IdMap, KeyRange, SharedRevision, WatchSource};
-use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::{CHUNK, ConnectionBudget, Use};
-use crate::activity::job::Job;
+use crate::clients::blocking::BlockingPool;
+use crate::clients::budget::{CHUNK, ConnectionBudget, Use};
+use crate::clients::job::Job;
 
 /// A part is copied only if that saves this much, and half of the whole. Unit: bytes.
 const SAVED_MIN: usize = 4096;

@@ -11,8 +11,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use super::slice_cache::SliceCache;
 use super::watchers::Interest;
 use super::{SharedRevision, StreamId, Tuning, WatchStats, WatcherKey};
-use crate::activity::blocking::BlockingPool;
-use crate::activity::call::WatchGauges;
+use crate::clients::blocking::BlockingPool;
+use crate::clients::call::WatchGauges;
 
 /// With so many unanswered requests to the hub, a stream reads none from its client.
 const UNANSWERED_MAX: usize = 256;

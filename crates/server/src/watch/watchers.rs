@@ -9,9 +9,9 @@ use kelson_api::etcdserverpb::watch_create_request::FilterType;
 use kelson_api::mvccpb::event::EventType;
 use kelson_storage::EventSelection;
 
+use super::read_notices::Topic;
 use super::{IdMap, KeyRange, WatcherKey};
-use crate::activity::budget::Reservation;
-use crate::activity::read_notices::Topic;
+use crate::clients::budget::Reservation;
 
 /// Most watchers on one stream; a further one is canceled at once, with a reason. This limits how
 /// much memory a client can use, and is far above what any known client needs.

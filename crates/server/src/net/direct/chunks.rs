@@ -17,8 +17,8 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::{DirectReply, message_header, trailers};
-use crate::activity::budget::CHUNK;
-use crate::activity::call::Listed;
+use crate::clients::budget::CHUNK;
+use crate::clients::call::Listed;
 
 // Field numbers.
 const RANGE_KVS: u32 = 2;

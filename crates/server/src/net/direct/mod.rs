@@ -26,7 +26,7 @@ pub(crate) use self::message::{NOT_PROTOBUF, PartialMessage, decode};
 use self::request_body::RequestBody;
 pub(crate) use self::request_body::{BodySender, channel};
 pub(crate) use self::requests::{RequestSource, Requests};
-use crate::activity::call::Call;
+use crate::clients::call::Call;
 
 /// Compression flag and length, before each message.
 pub(crate) const MESSAGE_HEADER: usize = 5;

@@ -13,8 +13,8 @@ use prometheus::IntCounter;
 use tonic::Status;
 
 use super::{MESSAGE_HEADER, RequestBody};
-use crate::activity::budget::CHUNK;
-use crate::activity::call::Call;
+use crate::clients::budget::CHUNK;
+use crate::clients::call::Call;
 
 /// Where the requests of a stream come from.
 pub(crate) struct RequestSource {

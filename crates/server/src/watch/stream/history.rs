@@ -7,7 +7,7 @@ use kelson_api::Error;
 use parking_lot::Mutex;
 
 use super::WatchStream;
-use crate::activity::job::Job;
+use crate::clients::job::Job;
 use crate::watch::catch_up::{Slice, read_slice};
 use crate::watch::subscription::HubRequest;
 use crate::watch::watchers::{Interest, WatcherState};

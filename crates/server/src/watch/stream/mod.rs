@@ -31,8 +31,8 @@ use super::response::ReplyPart;
 use super::subscription::{HubHandle, Subscription};
 use super::watchers::Watchers;
 use super::{WatchReply, WatchSource, WatcherKey};
-use crate::activity::budget::ConnectionBudget;
-use crate::activity::call::WatchGauges;
+use crate::clients::budget::ConnectionBudget;
+use crate::clients::call::WatchGauges;
 
 /// The watch id in responses about the whole stream or about a watcher that was not created.
 const NO_WATCH_ID: i64 = -1;

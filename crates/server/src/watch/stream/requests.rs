@@ -6,9 +6,9 @@ use kelson_api::etcdserverpb::watch_request::RequestUnion;
 use kelson_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 
 use super::{NO_WATCH_ID, WatchStream};
-use crate::activity::budget::Use;
-use crate::activity::job::Job;
-use crate::activity::read_notices::Topic;
+use crate::clients::budget::Use;
+use crate::clients::job::Job;
+use crate::watch::read_notices::Topic;
 use crate::watch::subscription::{HubRequest, ProgressOrigin};
 use crate::watch::watchers::{CreateError, WatcherState};
 use crate::watch::{WatchReply, WatchSource, WatcherKey};

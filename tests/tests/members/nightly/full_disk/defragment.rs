@@ -60,7 +60,7 @@ fn without_room_each_command_fails_and_the_member_starts() {
         cluster.start_member(0);
         let log = cluster.log(0);
         let lines = Vec::from_iter(log.lines().filter(|line| line.contains("defragment")));
-        let is_asked = |line: &&&str| line.contains("failed") && !line.contains("background/");
+        let is_asked = |line: &&&str| line.contains("failed") && !line.contains("space/reclaim.rs");
         assert_eq!(lines.iter().filter(is_asked).count(), 2, "{lines:#?}");
 
         cluster.stop(0);

@@ -10,11 +10,11 @@ use kelson_http2::{Connection, ErrorCode, Head};
 use tonic::Status;
 
 use super::time_slices::TimeSlices;
-use crate::activity::Activity;
-use crate::activity::budget::{CHUNK, ConnectionBudget, Reservation, Use};
-use crate::activity::call::{Blockage, Call};
-use crate::activity::client::Remote;
-use crate::activity::stalls::Stalls;
+use crate::clients::Activity;
+use crate::clients::budget::{CHUNK, ConnectionBudget, Reservation, Use};
+use crate::clients::call::{Blockage, Call};
+use crate::clients::client::Remote;
+use crate::clients::stalls::Stalls;
 
 /// No proxy takes a shorter silence for an idle connection.
 const IDLE_MIN: Duration = Duration::from_secs(4);

@@ -33,8 +33,8 @@ use self::calls::{CallKey, Calls};
 use self::meter::{CALL_BYTES, Meter};
 use self::work::{AwaitedReply, AwaitedResponse, Deadline, OpeningStream, Work, fields};
 use super::{ClientCommonName, HttpResponse, OverTls};
-use crate::activity::budget::Reservation;
-use crate::activity::client::Remote;
+use crate::clients::budget::Reservation;
+use crate::clients::client::Remote;
 use crate::net::counted_call::CountedCall;
 use crate::net::direct::{
     self, BodySender, DirectMethod, DirectRequest, PartialMessage, RequestSource,

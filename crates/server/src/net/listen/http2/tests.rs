@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::activity::Activity;
+use crate::clients::Activity;
 use crate::metrics::Metrics;
 use crate::net::direct::{
     DirectFuture, DirectReply, DirectService, OpenFuture, Progress, ReplyStream,

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
 
-use crate::activity::budget::{CHUNK, LARGE};
-use crate::activity::throttle::Throttle;
+use crate::clients::budget::{CHUNK, LARGE};
+use crate::clients::throttle::Throttle;
 
 #[derive(Default)]
 pub(super) struct TimeSlices {

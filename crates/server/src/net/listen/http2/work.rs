@@ -18,8 +18,8 @@ use tonic::{Code, Status};
 
 use super::meter::{Meter, SendState};
 use super::{GRPC_HEAD, GRPC_OK, Slot};
-use crate::activity::budget::{CHUNK, LARGE, Reservation, SMALL, Use};
-use crate::activity::call::Call;
+use crate::clients::budget::{CHUNK, LARGE, Reservation, SMALL, Use};
+use crate::clients::call::Call;
 use crate::net::counted_call::CountedCall;
 use crate::net::direct::{
     ChunkEncoder, DirectFuture, DirectReply, OpenFuture, Progress, ReplyStream,

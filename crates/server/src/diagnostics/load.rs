@@ -1,0 +1,116 @@
+//! What the clients of this member do, as a report has it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use kelson_report::model::{Client, Cut, Load, Requests, SlowRequest, Stall};
+use kelson_report::text::shortened;
+
+use crate::app::App;
+use crate::clients::window::{Period, SlowCall, Subject};
+
+/// Most clients that are listed.
+const CLIENTS_MAX: usize = 1000;
+/// Length of each other list.
+const TOP: usize = 25;
+
+pub(super) fn load(app: &App) -> Load {
+    let [recent, all] = app.activity.window.read();
+    let clients = app.activity.clients().into_iter().map(|client| Client {
+        name: client.name.to_string(),
+        streams: client.share.streams(),
+        is_slowed: client.share.is_greedy() && app.activity.is_written.load(Relaxed),
+    });
+    let mut clients: Vec<_> = clients.collect();
+    clients.sort_by_cached_key(|it| (Reverse((it.is_slowed, it.streams)), it.name.clone()));
+    clients.truncate(CLIENTS_MAX);
+    let cuts = app.activity.window.cuts().into_iter().map(|cut| Cut {
+        client: cut.client.name.to_string(),
+        seconds_ago: cut.end.elapsed().as_secs(),
+        idle_seconds: cut.idle.as_secs_f64().round() as u64,
+    });
+    Load {
+        requests: requests(&recent, &all),
+        slowest: all.slowest.iter().map(slow_request).collect(),
+        stalls: stalls(app),
+        clients,
+        cuts: cuts.collect(),
+    }
+}
+
+pub(super) fn ms(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}
+
+fn who(subject: &Subject) -> String {
+    match subject.user.as_str() {
+        "" => subject.client.name.to_string(),
+        user => format!("{user}, {}", subject.client.name),
+    }
+}
+
+/// The most frequent calls, and those that have lately got the most bytes.
+fn requests(recent: &Period, all: &Period) -> Vec<Requests> {
+    let rows = all.sums.iter().map(|(hash, (subject, sum))| {
+        let lately = recent.sums.get(hash).map(|(_, sum)| *sum).unwrap_or_default();
+        Requests {
+            client: who(subject),
+            method: subject.method.clone(),
+            prefix: subject.key.clone(),
+            calls: sum.calls,
+            failed: sum.failed,
+            bytes: sum.bytes,
+            mean_ms: ms(sum.time) / sum.calls as f64,
+            recent_seconds: recent.ticks,
+            recent_calls: lately.calls,
+            recent_bytes: lately.bytes,
+        }
+    });
+    let mut rows: Vec<_> = rows.collect();
+    rows.sort_by_key(|row| Reverse(row.calls));
+    if let Some(rare) = rows.get_mut(TOP..) {
+        rare.sort_by_key(|row| Reverse((row.recent_bytes, row.bytes)));
+    }
+    rows.truncate(2 * TOP);
+    rows
+}
+
+/// The whole wait for a majority counts as network here. The disks' part needs all members.
+fn slow_request(call: &SlowCall) -> SlowRequest {
+    SlowRequest {
+        client: who(&call.subject),
+        method: call.subject.method.clone(),
+        key: call.subject.key.clone(),
+        seconds_ago: call.end.elapsed().as_secs(),
+        ms: ms(call.time),
+        queue_ms: ms(call.time.saturating_sub(call.replication + call.apply)),
+        network_ms: ms(call.replication),
+        apply_ms: ms(call.apply),
+        ..SlowRequest::default()
+    }
+}
+
+fn stalls(app: &App) -> Vec<Stall> {
+    let mut by_client = BTreeMap::new();
+    for stall in app.activity.stalls.list() {
+        let notes = stall.call.notes();
+        let row =
+            by_client.entry(stall.call.client.name.to_string()).or_insert_with_key(|client| {
+                Stall { client: client.clone(), key: shortened(&notes.key), ..Stall::default() }
+            });
+        row.streams += 1;
+        row.bytes += stall.bytes;
+        row.seconds = row.seconds.max(stall.ticks);
+        if let Some(watch) = &notes.watch {
+            row.watchers += watch.watchers.load(Relaxed);
+            let behind = app.reader.revision() - watch.revision.load(Relaxed);
+            row.revisions_behind = row.revisions_behind.max(behind);
+        }
+    }
+    let mut rows: Vec<_> = by_client.into_values().collect();
+    rows.sort_by_key(|row| Reverse(row.bytes));
+    rows.truncate(TOP);
+    rows
+}

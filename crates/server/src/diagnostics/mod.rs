@@ -1,0 +1,328 @@
+//! What fills the cluster, what slows it and what is wrong with it, for the status page and the tools.
+//! Each member describes its own `state`; the one that is asked collects them, adds the fill of its
+//! store, and derives the findings. None of this needs a leader. The crate `kelson-report` has the model.
+
+pub(crate) mod browse;
+pub(crate) mod changes;
+mod compare;
+mod history;
+mod load;
+pub(crate) mod service;
+mod state;
+pub(crate) mod status;
+
+use std::error::Error;
+use std::io;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant, SystemTime};
+
+use kelson_api::command::AuthInfo;
+use kelson_api::etcdserverpb;
+use kelson_api::peer::ReportRequest;
+use kelson_api::peer::side_client::SideClient;
+use kelson_config::Config;
+use kelson_report::model::{self, Member, Report, State};
+use kelson_report::text::shortened;
+use kelson_report::text::timestamp;
+use kelson_report::{fill, find, range_of};
+use tokio::sync::Mutex;
+use tonic::Status;
+
+use crate::app::App;
+use crate::events::{USERS, unix_ms};
+use crate::migration::etcd_hashes::{Doubt, Results};
+use history::History;
+
+/// Longest wait for the state of a member.
+const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// The members are asked at most this often, however many people look.
+const FRESH: Duration = Duration::from_millis(500);
+/// Largest state of a member. Unit: bytes.
+const STATE_MAX: usize = 32 << 20;
+
+/// Who reads a report.
+pub(crate) enum Viewer {
+    /// May see everything.
+    Root,
+    /// Sees the keys that this user may read, and no clients.
+    User(AuthInfo),
+    /// Has a client certificate, whose rights are not known yet. Sees members and events, but no keys and no clients.
+    Certified,
+    /// Sees ids and figures.
+    Stranger,
+}
+
+impl Viewer {
+    /// Whether names, addresses and events are hidden, too.
+    pub(crate) fn is_anonymous(&self) -> bool {
+        match self {
+            Self::Root | Self::Certified => false,
+            Self::User(user) => user.user.is_empty(),
+            Self::Stranger => true,
+        }
+    }
+}
+
+/// Whether each connection with TLS to a client or metrics listener has shown a certificate.
+pub(crate) fn needs_certificate(config: &Config) -> bool {
+    config.client_tls.client_cert_auth || !config.client_tls.trusted_ca_file.is_empty()
+}
+
+/// Makes the reports of one member.
+pub(crate) struct Reporter {
+    pub(crate) app: App,
+    /// What the comparisons of the keys have found.
+    pub(crate) comparisons: parking_lot::Mutex<Results>,
+    config: Config,
+    /// See [`State::migrated_release`].
+    release: OnceLock<Option<String>>,
+    history: History,
+    /// The members as they were last seen. The lock lets one report be made at a time.
+    seen: Mutex<Option<(Instant, Vec<Member>)>>,
+    browsing: Mutex<()>,
+}
+
+impl Reporter {
+    pub(crate) fn new(app: &App, config: &Config) -> Arc<Self> {
+        Arc::new(Self {
+            app: app.clone(),
+            comparisons: Default::default(),
+            config: config.clone(),
+            release: OnceLock::new(),
+            history: History::default(),
+            seen: Mutex::default(),
+            browsing: Mutex::default(),
+        })
+    }
+
+    /// Records the history until the future is dropped.
+    pub(crate) async fn run(self: Arc<Self>) {
+        // At the start, while etcd's files are still there.
+        drop(self.blocking(Self::release).await);
+        self.history.run(&self.app).await;
+    }
+
+    fn release(&self) -> Option<String> {
+        let keep = || {
+            let kept = kelson_migration::keep_migrated_release(self.config.data_dir.as_ref());
+            let warn =
+                |error: &_| tracing::warn!(%error, "give a rollback to etcd its --etcd-version");
+            kept.inspect_err(warn).ok().flatten()
+        };
+        self.release.get_or_init(keep).clone()
+    }
+
+    pub(crate) fn viewer(&self, user: AuthInfo) -> Viewer {
+        if self.app.reader.check_admin(&user).is_ok() { Viewer::Root } else { Viewer::User(user) }
+    }
+
+    /// Who asks a member that is not ready. Its users and tokens may be outdated, so none counts.
+    pub(crate) fn early_viewer(&self, is_over_tls: bool) -> Viewer {
+        match is_over_tls && needs_certificate(&self.config) {
+            true => Viewer::Certified,
+            false => Viewer::Stranger,
+        }
+    }
+
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let reporter = Arc::clone(self);
+        let done = tokio::task::spawn_blocking(move || work(&reporter)).await;
+        done.map_err(|error| Status::internal(format!("the report failed: {error}")))
+    }
+
+    /// This member's part of a report.
+    pub(crate) async fn state(self: &Arc<Self>, for_support: bool) -> Result<State, Status> {
+        self.blocking(move |reporter| {
+            let Self { app, config, history, comparisons, .. } = reporter;
+            let mut state = state::state(app, config, history);
+            state.migrated_release = reporter.release();
+            let Results { revision, doubts, .. } = comparisons.lock().clone();
+            state.compared_revision = Some(revision);
+            for (id, doubt) in doubts {
+                match doubt {
+                    Doubt::Wrong => state.wrong_keys.push(format!("{id:x}")),
+                    Doubt::Undecided => state.disputed_keys.push(format!("{id:x}")),
+                }
+            }
+            if for_support {
+                state.files = state::support_files(app, config);
+            }
+            state
+        })
+        .await
+    }
+
+    /// The caller checks that only root asks `for_support`.
+    pub(crate) async fn report(
+        self: &Arc<Self>,
+        viewer: Viewer,
+        for_support: bool,
+    ) -> Result<Report, Status> {
+        let mut seen = self.seen.lock().await;
+        let members = match &*seen {
+            _ if for_support => self.members(true).await,
+            Some((time, members)) if time.elapsed() < FRESH => members.clone(),
+            _ => {
+                let members = self.members(false).await;
+                seen.insert((Instant::now(), members)).1.clone()
+            }
+        };
+        self.blocking(move |reporter| reporter.assemble(&viewer, members)).await
+    }
+
+    /// A page of the keys below a prefix or, without one, of the leases.
+    pub(crate) async fn browse(
+        self: &Arc<Self>,
+        viewer: Viewer,
+        prefix: Option<Vec<u8>>,
+        from: Vec<u8>,
+    ) -> Result<browse::Page, Status> {
+        let reader = &self.app.reader;
+        let may_see = match (&viewer, &prefix) {
+            (Viewer::Root, _) => true,
+            (Viewer::User(user), Some(prefix)) => {
+                let (key, end) = range_of(prefix);
+                reader.check_range(user, &key, &end).is_ok()
+            }
+            _ => false,
+        };
+        if !may_see {
+            return Err(Status::permission_denied(match prefix {
+                Some(_) => "You may not read all keys with this prefix.",
+                None => "Leases are shown to those who may see all keys.",
+            }));
+        }
+        // One at a time, however many people look.
+        let _guard = self.browsing.lock().await;
+        self.blocking(move |Self { app, history, .. }| match prefix {
+            Some(prefix) => Ok(browse::keys(&app.reader, &history.own_reads, &prefix, &from)?),
+            None => Ok(browse::leases(&app.reader, &from)),
+        })
+        .await?
+    }
+
+    fn assemble(&self, viewer: &Viewer, mut members: Vec<Member>) -> Report {
+        let reader = &self.app.reader;
+        let is_restricted = !matches!(viewer, Viewer::Root);
+        if is_restricted {
+            for state in members.iter_mut().flat_map(|member| &mut member.state) {
+                state.load = Default::default();
+                state.events.retain(|event| event.code != USERS);
+            }
+        }
+        let mut served_by = shortened(self.config.name.as_bytes());
+        if viewer.is_anonymous() {
+            members.iter_mut().for_each(Member::anonymize);
+            served_by = format!("{:x}", self.app.node.status().member_id);
+        }
+        let earlier = self.history.usages.lock().back().cloned();
+        let earlier = earlier.as_ref().map(|(usage, time)| (&**usage, time.elapsed()));
+        let alarms = reader.alarms().into_iter();
+        let mut report = Report {
+            time: timestamp(SystemTime::now()),
+            cluster_id: format!("{:x}", self.app.node.status().cluster_id),
+            served_by,
+            is_restricted,
+            findings: Vec::new(),
+            members,
+            fill: match viewer {
+                Viewer::Root => fill(&reader.usage(), earlier, |_, _| true),
+                Viewer::User(user) => fill(&reader.usage(), earlier, |key, end| {
+                    reader.check_range(user, key, end).is_ok()
+                }),
+                Viewer::Certified | Viewer::Stranger => Default::default(),
+            },
+            leases: reader.leases().len(),
+            alarms: alarms
+                .map(|alarm| {
+                    (alarm.alarm().as_str_name().to_owned(), format!("{:x}", alarm.member_id))
+                })
+                .collect(),
+        };
+        report.findings = find(&report);
+        if viewer.is_anonymous() {
+            // The events have counted for the findings, so that everybody sees the same health.
+            report.members.iter_mut().flat_map(|it| &mut it.state).for_each(|it| it.events.clear());
+        }
+        report
+    }
+
+    async fn members(self: &Arc<Self>, for_support: bool) -> Vec<Member> {
+        let asked = self.app.reader.members().into_iter().map(|row| self.member(row, for_support));
+        let mut members = futures::future::join_all(asked).await;
+        members.sort_by(|one, other| one.name.cmp(&other.name));
+        compare::complete(&mut members);
+        members
+    }
+
+    async fn member(self: &Arc<Self>, row: etcdserverpb::Member, for_support: bool) -> Member {
+        let id = format!("{:x}", row.id);
+        let name = if row.name.is_empty() { id.clone() } else { shortened(row.name.as_bytes()) };
+        let [client_urls, peer_urls] = [&row.client_ur_ls, &row.peer_ur_ls]
+            .map(|urls| urls.iter().map(|url| shortened(url.as_bytes())).collect());
+        let mut member = Member {
+            id,
+            name,
+            is_learner: row.is_learner,
+            client_urls,
+            peer_urls,
+            ..Member::default()
+        };
+        let app = &self.app;
+        member.is_followed = app.node.status().leader == Some(row.id);
+        if app.node.runs_etcd(row.id) && app.probes.active_since(row.id).is_some() {
+            member.etcd_version =
+                shortened(app.probes.version(row.id).unwrap_or_default().as_bytes());
+            return member;
+        }
+        let asked = unix_ms();
+        let answer = tokio::time::timeout(ANSWER_TIME, self.ask(row.id, for_support)).await;
+        member.is_unreachable = matches!(&answer, Ok(Err(status)) if is_refused(status));
+        match answer {
+            Ok(Ok(state)) => {
+                // A clock that agrees with this one shows a time between question and answer.
+                member.clock_offset_ms = state.unix_ms - state.unix_ms.max(asked).min(unix_ms());
+                member.awaits_etcd =
+                    !state.has_rollback_window() && app.reader.etcd_members().contains(&row.id);
+                member.state = Some(state);
+            }
+            // The words of the library, such as "http2 error", tell an operator nothing.
+            Ok(Err(status))
+                if status.source().is_some() && status.message().ends_with(" error") =>
+            {
+                member.error = "the connection fails".to_owned()
+            }
+            Ok(Err(status)) => {
+                member.error = match kelson_raft::disputed_revision(&status) {
+                    Some(revision) => format!("{}{revision}", model::OTHER_INCARNATION),
+                    None => shortened(status.message().as_bytes()),
+                };
+            }
+            Err(_) => member.error = format!("no answer within {ANSWER_TIME:?}"),
+        }
+        member
+    }
+
+    async fn ask(self: &Arc<Self>, id: u64, for_support: bool) -> Result<State, Status> {
+        if id == self.app.node.status().member_id {
+            return self.state(for_support).await;
+        }
+        let mut client =
+            SideClient::new(self.app.node.peer_channel(id)).max_decoding_message_size(STATE_MAX);
+        let reply = client.state(ReportRequest { for_support }).await?.into_inner();
+        serde_json::from_slice(&reply.json).map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+/// Whether the machine of a member has said that nothing listens at its peer URL.
+fn is_refused(status: &Status) -> bool {
+    let mut causes = std::iter::successors(Some(status as &dyn Error), |&error| error.source());
+    causes.any(|error| {
+        error
+            .downcast_ref::<io::Error>()
+            .is_some_and(|it| it.kind() == io::ErrorKind::ConnectionRefused)
+    })
+}

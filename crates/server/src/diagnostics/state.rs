@@ -1,0 +1,191 @@
+//! What this member says about itself in a report.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+
+use kelson_backup::Keys;
+use kelson_config::version::KELSON_VERSION;
+use kelson_config::{Config, FLAGS};
+use kelson_etcd_files::Note;
+use kelson_raft::member_name;
+use kelson_report::model::{Backups, Certificate, Rollback, Sample, State};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
+
+use super::history::{History, memory_bytes};
+use super::load::{load, ms};
+use crate::app::App;
+use crate::events::unix_ms;
+use crate::migration::binaries::{WindowDeadline, unix_ms_after};
+use crate::{logging, scrape};
+
+/// Reads files, so it may block.
+pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
+    let status = app.node.status();
+    let now = unix_ms();
+    let history = Vec::from(history.samples.lock().clone());
+    let backups = (!config.backup_to.is_empty()).then(|| app.metrics.backups());
+    let round_trips = app.probes.round_trips().into_iter();
+    let refusals = app.probes.refusals().into_iter();
+    let only_calling = app.probes.only_calling(std::time::Instant::now()).into_iter();
+    let sizes = app.reader.sizes();
+    let (certificates, unreadable_certificates) = certificates(config, now / 1000);
+    State {
+        version: KELSON_VERSION.to_owned(),
+        rollback: rollback(app, config),
+        unix_ms: now,
+        is_leader: status.is_leader,
+        has_leader: status.leader.is_some(),
+        revision: app.reader.revision(),
+        committed: status.committed_index,
+        applied: status.applied_index,
+        matched: app
+            .node
+            .matched()
+            .iter()
+            .map(|(id, index)| (format!("{:x}", id.0), index.0))
+            .collect(),
+        round_trips_ms: round_trips.map(|(id, time)| (format!("{id:x}"), ms(time))).collect(),
+        refused_by: refusals.map(|(id, reason)| (format!("{id:x}"), reason)).collect(),
+        only_calling: only_calling.map(|id| format!("{id:x}")).collect(),
+        http1_proxies: app.probes.http1_proxies.lock().values().cloned().collect(),
+        keys_memory_percent: Some(app.reader.keys_fill()),
+        sync_ms: usual_sync_ms(&history),
+        disk_stall_ms: ms(app.node.failover_state().disk_stall),
+        waits_for_disk: app.node.failover_state().refuses_requests,
+        disk_free_bytes: app.reader.disk_space().map(|space| space.free_bytes),
+        is_disk_full: app.node.is_short_of_disk(),
+        damaged_states: app.damaged_states(),
+        database_bytes: sizes.total,
+        unpacked_bytes: Some(sizes.in_use),
+        quota_bytes: app.limits.quota_backend_bytes,
+        quota_flag: Some(config.quota_flag()),
+        memory_bytes: memory_bytes(),
+        watch_streams: app.metrics.mvcc_watch_stream.get(),
+        watchers: app.metrics.mvcc_watcher.get(),
+        refusals: app.activity.budget.refusals.load(Relaxed),
+        audit_lost_lines: app.activity.audit.as_ref().map_or(0, |audit| audit.lost()),
+        certificates,
+        unreadable_certificates,
+        expects_backups: app.reader.expects_backups(),
+        lacks_confirmation: app.probes.lacks_confirmation.load(Relaxed),
+        not_raised: Note::NotRaised.read(&app.reader).ok().flatten(),
+        backups: backups.map(|backups| Backups {
+            interval_seconds: backups.interval.get(),
+            age_seconds: Some(backups.verified_time.get())
+                .filter(|time| *time > 0)
+                .map(|time| now / 1000 - time),
+            failures: backups.failures.get(),
+            gaps: backups.gaps.get(),
+            on_duty: crate::backups::is_on_duty(app),
+            failing_seconds: app.probes.own_backups.failing_for().map(|time| time.as_secs()),
+            unshared: app.probes.own_backups.unshared(),
+            flags: backup_flags(config),
+            keys: Keys::read(&config.backup_key_file).map(|keys| keys.prints()).unwrap_or_default(),
+            held_retention: app.probes.own_backups.held_retention(),
+        }),
+        history,
+        load: load(app),
+        events: crate::events::all(),
+        term: status.term,
+        ..State::default()
+    }
+}
+
+fn rollback(app: &App, config: &Config) -> Option<Rollback> {
+    let window = app.rollback.window();
+    let given_up = app.rollback.given_up(&app.reader);
+    if window.is_none() && given_up.is_none() {
+        return None;
+    }
+    let mut rollback = Rollback {
+        is_possible: window.is_some_and(|window| window.is_open()),
+        given_up: given_up.unwrap_or_default(),
+        window_seconds: config.rollback_window.as_secs(),
+        ..Rollback::default()
+    };
+    match app.probes.binaries.deadline(&app.node, &app.rollback, &app.reader) {
+        Some(WindowDeadline::In(left)) => rollback.until_unix_ms = Some(unix_ms_after(left)),
+        Some(WindowDeadline::WaitsFor(ids)) => {
+            rollback.waits_for = ids.iter().map(|id| member_name(&app.reader, *id)).collect();
+        }
+        None => {}
+    }
+    Some(rollback)
+}
+
+/// The flags that all members should have in common. Paths may differ, so the key file stands for its keys.
+fn backup_flags(config: &Config) -> BTreeMap<String, String> {
+    let is_common = |name: &str| {
+        name.starts_with("backup-keep") || ["backup-interval", "backup-lag"].contains(&name)
+    };
+    let flags = FLAGS.iter().filter(|flag| is_common(flag.name));
+    let keys = match config.backup_key_file.as_str() {
+        "" => "none".to_owned(),
+        path => Keys::read(path)
+            .map_or("unreadable".to_owned(), |keys| format!("key {}", keys.prints().join("+"))),
+    };
+    let flags =
+        flags.map(|flag| (flag.name, (flag.show)(config))).chain([("backup-key-file", keys)]);
+    flags.map(|(name, value)| (format!("--{name}"), value)).collect()
+}
+
+/// The median of the last five seconds that had syncs, so that a single slow one is no finding.
+fn usual_sync_ms(history: &[Sample]) -> f64 {
+    let mut times: Vec<f64> = history.iter().filter_map(|sample| sample.sync_ms).take(5).collect();
+    times.sort_by(f64::total_cmp);
+    times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0.0)
+}
+
+/// The files that can be read, and the flags of the others.
+fn certificates(config: &Config, now: i64) -> (Vec<Certificate>, Vec<String>) {
+    let is_certificate =
+        |name: &str| name.ends_with("cert-file") || name.ends_with("trusted-ca-file");
+    let mut readable = Vec::new();
+    let mut unreadable = Vec::new();
+    for setting in FLAGS.iter().filter(|flag| is_certificate(flag.name)) {
+        let flag = format!("--{}", setting.name);
+        let path = (setting.show)(config);
+        let all = CertificateDer::pem_file_iter(&path).into_iter().flatten().map_while(Result::ok);
+        let ends = all.filter_map(|der| {
+            Some(x509_parser::parse_x509_certificate(&der).ok()?.1.validity().not_after.timestamp())
+        });
+        // A chain needs all its certificates. A list of CAs may keep one that was replaced.
+        match if flag.ends_with("ca-file") { ends.max() } else { ends.min() } {
+            Some(end) => readable.push(Certificate { flag, seconds_left: end - now }),
+            None if path.is_empty() => {}
+            None => unreadable.push(flag),
+        }
+    }
+    (readable, unreadable)
+}
+
+/// The settings that are not the default, the metrics and the end of the log, without secrets.
+pub(super) fn support_files(app: &App, config: &Config) -> BTreeMap<String, String> {
+    let defaults = Config::default();
+    let changed = FLAGS.iter().filter(|flag| (flag.show)(config) != (flag.show)(&defaults));
+    let settings = changed.map(|flag| {
+        let is_secret = matches!(
+            flag.name,
+            "discovery-user" | "discovery-password" | "discovery-token" | "initial-cluster-token"
+        );
+        (flag.name, (flag.show)(config), is_secret)
+    });
+    let mut flags = String::new();
+    let mut log = logging::recent();
+    for (name, mut value, is_secret) in settings {
+        let logins =
+            value.split("://").skip(1).filter_map(|url| Some(url.rsplit_once('@')?.0.to_owned()));
+        let secrets = if is_secret { vec![value.clone()] } else { logins.collect() };
+        for secret in secrets.iter().filter(|secret| !secret.is_empty()) {
+            value = value.replace(secret, "REMOVED");
+            log = log.replace(secret, "REMOVED");
+        }
+        flags += &format!("--{name}={value}\n");
+    }
+    let metrics = scrape::page(&app.metrics, Some(app), false, &config.feature_gates, true);
+    let metrics = String::from_utf8_lossy(&metrics).into_owned();
+    [("flags.txt", flags), ("log.txt", log), ("metrics.txt", metrics)]
+        .map(|(name, text)| (name.to_owned(), text))
+        .into()
+}

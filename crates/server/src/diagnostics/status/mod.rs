@@ -1,0 +1,243 @@
+//! The page `/status`. It only reads, and shows names only to those who have proven to be clients: by a certificate, by
+//! a login, or by coming to a client URL. Whoever else reaches the metrics listener gets ids and figures, as from etcd.
+
+use std::sync::{Arc, OnceLock};
+use std::time::SystemTime;
+
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use bytes::Bytes;
+use http::header::{self, HeaderValue};
+use http::{Method, Request, StatusCode, Uri};
+use kelson_config::Config;
+use kelson_report::text::{shortened, shown, timestamp};
+use kelson_report::{tables, timeline};
+use serde_json::json;
+use tonic::body::Body;
+
+use super::browse::Page;
+use super::{Reporter, Viewer, needs_certificate};
+use crate::auth::authenticator::Credentials;
+use crate::clients::client::Remote;
+use crate::gateway::Gateway;
+use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
+use crate::net::plain_http::{
+    ListenerKind, error, method_not_allowed, not_found, redirect, values, with_type,
+};
+use crate::services::caller::Caller;
+
+/// Even if a key got into the page as markup, it could neither run nor load anything.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+                      img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// Most folders that are named above a list of keys.
+const PATH_MAX: usize = 16;
+
+pub(crate) struct StatusPage {
+    /// Set once the member runs.
+    pub(crate) reporter: OnceLock<Arc<Reporter>>,
+    /// Checks passwords.
+    gateway: Gateway,
+    is_on: bool,
+    is_on_client_urls: bool,
+    is_public: bool,
+    needs_certificate: bool,
+    takes_plain_logins: bool,
+    /// Whether each client listener with HTTP gives keys, too.
+    serves_gateway: bool,
+}
+
+impl StatusPage {
+    pub(crate) fn new(config: &Config, gateway: Gateway) -> Self {
+        Self {
+            reporter: OnceLock::new(),
+            gateway,
+            is_on: config.status_page,
+            is_on_client_urls: config.status_on_client_urls,
+            is_public: config.status_public,
+            needs_certificate: needs_certificate(config),
+            takes_plain_logins: config.status_plain_login,
+            serves_gateway: config.enable_grpc_gateway,
+        }
+    }
+
+    pub(crate) fn serves(&self, listener: ListenerKind, path: &str) -> bool {
+        let is_here = match listener {
+            ListenerKind::Metrics => true,
+            ListenerKind::Client { .. } => self.is_on_client_urls,
+            ListenerKind::Peer => false,
+        };
+        let is_root = path == "/" && listener == ListenerKind::Metrics;
+        self.is_on && is_here && (is_root || path == "/status" || path.starts_with("/status/"))
+    }
+
+    /// All listeners with TLS check certificates in the same way.
+    fn lacks_certificate<B>(&self, request: &Request<B>) -> bool {
+        self.needs_certificate && request.extensions().get::<OverTls>().is_none()
+    }
+
+    /// Whether the sender may name a user, by password or token.
+    fn may_log_in<B>(&self, request: &Request<B>) -> bool {
+        let is_protected = is_local(request) || request.extensions().get::<OverTls>().is_some();
+        !self.lacks_certificate(request) && (is_protected || self.takes_plain_logins)
+    }
+
+    fn has_certificate<B>(&self, request: &Request<B>) -> bool {
+        self.needs_certificate && !self.lacks_certificate(request)
+    }
+
+    /// Whether the sender may see all keys without naming a user. A member that is not ready may have missed that
+    /// users were enabled.
+    pub(crate) fn is_open_to<B>(&self, listener: ListenerKind, request: &Request<B>) -> bool {
+        let has_users =
+            self.reporter.get().is_none_or(|reporter| reporter.app.reader.is_auth_enabled());
+        let is_at_gateway = matches!(listener, ListenerKind::Client { .. }) && self.serves_gateway;
+        let is_client = self.has_certificate(request) || is_at_gateway && !self.needs_certificate;
+        let is_public = self.is_public && matches!(listener, ListenerKind::Metrics);
+        is_public || self.gateway.is_ready() && !has_users && is_client
+    }
+
+    pub(crate) async fn answer(
+        &self,
+        listener: ListenerKind,
+        mut request: Request<Body>,
+    ) -> HttpResponse {
+        let mut response = match request.uri().path() {
+            "/status/login" if request.method() == Method::POST && self.may_log_in(&request) => {
+                *request.uri_mut() = Uri::from_static("/v3/auth/authenticate");
+                self.gateway.call(request).await
+            }
+            _ if request.method() != Method::GET => method_not_allowed(),
+            "/" | "/status" => redirect("status/"),
+            "/status/" => with_type("text/html; charset=utf-8", include_str!("page.html")),
+            "/status/page.css" => with_type("text/css; charset=utf-8", include_str!("page.css")),
+            "/status/page.js" => {
+                with_type("text/javascript; charset=utf-8", include_str!("page.js"))
+            }
+            "/status/report.json" | "/status/page.json" => {
+                self.report(listener, &request.map(drop)).await
+            }
+            "/status/keys.json" | "/status/leases.json" => {
+                self.browse(listener, &request.map(drop)).await
+            }
+            _ => not_found(),
+        };
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        response
+    }
+
+    /// Also returns the name of the user who is logged in, if one is.
+    async fn viewer(
+        &self,
+        reporter: &Reporter,
+        listener: ListenerKind,
+        request: &Request<()>,
+    ) -> (Viewer, String) {
+        if self.is_open_to(listener, request) {
+            return (Viewer::Root, String::new());
+        }
+        if !self.gateway.is_ready() {
+            return (reporter.early_viewer(self.has_certificate(request)), String::new());
+        }
+        if !self.may_log_in(request) || !reporter.app.reader.is_auth_enabled() {
+            return (Viewer::Stranger, String::new());
+        }
+        let name = request.extensions().get::<ClientCommonName>().map(|name| &*name.0);
+        let credentials =
+            Credentials::read(|name| request.headers().get(name).map(HeaderValue::as_bytes), name);
+        let caller = Caller::new(Arc::new(reporter.app.clone()), credentials, Arc::default());
+        let Ok(user) = caller.auth_info().await else { return (Viewer::Stranger, String::new()) };
+        let name = shortened(user.user.as_bytes());
+        (reporter.viewer(user), name)
+    }
+
+    async fn report(&self, listener: ListenerKind, request: &Request<()>) -> HttpResponse {
+        let Some(reporter) = self.reporter.get() else {
+            return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
+        };
+        let (viewer, user) = self.viewer(reporter, listener, request).await;
+        let is_anonymous = viewer.is_anonymous();
+        let report = match reporter.report(viewer, false).await {
+            Ok(report) => report,
+            Err(status) => return error(StatusCode::INTERNAL_SERVER_ERROR, status.message()),
+        };
+        let json = match request.uri().path() {
+            "/status/report.json" => serde_json::to_vec(&report),
+            _ => {
+                let is_ready = self.gateway.is_ready();
+                let has_login =
+                    is_ready && self.may_log_in(request) && reporter.app.reader.is_auth_enabled();
+                let reader = json!({"user": user, "hasLogin": has_login, "isAnonymous": is_anonymous, "isReady": is_ready});
+                let events = timeline(&report.members);
+                serde_json::to_vec(&(&report, tables::of_report(&report), reader, events))
+            }
+        };
+        with_type("application/json", json.expect("numbers and texts always serialize"))
+    }
+
+    /// Keys are bytes, so the parameters `prefix` and `from` have them in Base64.
+    async fn browse(&self, listener: ListenerKind, request: &Request<()>) -> HttpResponse {
+        let Some(reporter) = self.reporter.get() else {
+            return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
+        };
+        let query = request.uri().query().unwrap_or_default();
+        let bytes = |name| BASE64.decode(values(query, name).next().unwrap_or_default());
+        let (Ok(prefix), Ok(from)) = (bytes("prefix"), bytes("from")) else {
+            return error(
+                StatusCode::BAD_REQUEST,
+                "prefix and from take Base64 for URLs, without padding",
+            );
+        };
+        let keys = (request.uri().path() == "/status/keys.json").then(|| prefix.clone());
+        let ends = (1..=prefix.len()).filter(|end| *end == prefix.len() || prefix[end - 1] == b'/');
+        // The last folders on the way to the prefix, each with its name and its address.
+        let ends: Vec<usize> = std::iter::once(0).chain(ends).collect();
+        let steps = ends.windows(2).skip(ends.len().saturating_sub(PATH_MAX));
+        let path: Vec<_> = steps
+            .map(|at| (shown(&prefix[at[0]..at[1]]), BASE64.encode(&prefix[..at[1]])))
+            .collect();
+        let encoded = |bytes: Option<Bytes>| bytes.map(|bytes| BASE64.encode(bytes));
+        let (viewer, _) = self.viewer(reporter, listener, request).await;
+        let time = timestamp(SystemTime::now());
+        let json = match reporter.browse(viewer, keys, from).await {
+            Ok(Page { table, folders, next }) => {
+                let folders: Vec<_> = folders.into_iter().map(encoded).collect();
+                json!({ "path": path, "time": time, "table": table, "folders": folders, "next": encoded(next) })
+            }
+            Err(status) => json!({ "path": path, "refusal": status.message() }),
+        };
+        with_type("application/json", json.to_string())
+    }
+}
+
+fn is_local<B>(request: &Request<B>) -> bool {
+    request.extensions().get::<Arc<Remote>>().is_some_and(|remote| remote.is_local())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_machine_logs_in_only_over_tls_or_with_the_flag() {
+        let may_log_in = |address: &str, is_tls: bool, status_plain_login: bool| {
+            let gateway = Gateway::new(tokio::sync::watch::channel(None).1, 0);
+            let page =
+                StatusPage::new(&Config { status_plain_login, ..Config::default() }, gateway);
+            let mut request = Request::new(());
+            let address = address.parse().expect("an address");
+            request.extensions_mut().insert(Arc::new(Remote::new(Some(address), None)));
+            if is_tls {
+                request.extensions_mut().insert(OverTls);
+            }
+            page.may_log_in(&request)
+        };
+        assert!(!may_log_in("192.0.2.1:1", false, false));
+        assert!(may_log_in("192.0.2.1:1", true, false));
+        assert!(may_log_in("192.0.2.1:1", false, true));
+        assert!(may_log_in("[::ffff:127.0.0.1]:1", false, false));
+    }
+}

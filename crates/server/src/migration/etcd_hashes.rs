@@ -1,0 +1,250 @@
+//! Compares the keys of the members while some run etcd, which applies the same log with other code and has
+//! no checksums. Keys that have come from a file of etcd are also compared until a majority has confirmed
+//! them, because the last etcd may have been the damaged one. A member stops if a majority has other keys.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use kelson_etcd_files::Note;
+use kelson_report::majority::{Tally, UNDECIDED, replacement};
+use parking_lot::Mutex;
+
+use crate::app::App;
+use crate::peers::key_hashes::{Poll, others};
+
+/// Shortest pause between two comparisons.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+/// A hash reads all data, in etcd too. So the pause is this many times as long as the comparison.
+const PAUSE_PART: u32 = 20;
+/// Longest such pause. An etcd that hangs must not end the comparisons with the others.
+const PAUSE_MAX: Duration = Duration::from_secs(600);
+/// etcd applies no write while it hashes. So it gets a second of rest for each so many bytes of data, up to
+/// the longest pause.
+const REST_BYTES: i64 = 1 << 20;
+/// Time between two looks at which etcds are connected. It is shorter than the restart of one that rests.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// This member has other keys than a majority of the voters.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "at revision {revision}, the keys of this member differ from those of {members}, which are a majority \
+     and agree. This member stops, so that no client sees them. Do not migrate further members. {}",
+    replacement(&format!("{own:x}"))
+)]
+pub struct DiffersFromEtcd {
+    revision: i64,
+    members: String,
+    own: u64,
+}
+
+/// What is known against the keys of a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Doubt {
+    /// A majority of the voters has other keys.
+    Wrong,
+    /// Some member has other keys, and no majority says who is right.
+    Undecided,
+}
+
+/// The results of the comparisons so far. A member that does not answer keeps its result.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Results {
+    /// Of the last comparison with another member; 0 = there was none.
+    pub(crate) revision: i64,
+    pub(crate) doubts: BTreeMap<u64, Doubt>,
+    /// For each etcd that has answered in a comparison with a majority, and has been connected since: the
+    /// end of its rest.
+    rests: BTreeMap<u64, Instant>,
+}
+
+impl Results {
+    /// Whether some etcd is connected, and each connected one rests.
+    fn all_rest(&self, app: &App, members: &[u64]) -> bool {
+        let rests = |id| self.rests.get(id).is_some_and(|end| Instant::now() < *end);
+        let mut etcds = members.iter().filter(|id| app.node.runs_etcd(**id)).peekable();
+        etcds.peek().is_some() && etcds.all(rests)
+    }
+
+    /// The members that are asked in any case, and then the Kelsons and the etcds that are asked only if
+    /// needed. A hash pauses the writes of an etcd. So after its first answer only the Kelson member
+    /// with the lowest id asks it, and only while it does not lead.
+    fn rounds(&self, app: &App, members: &[u64]) -> [Vec<u64>; 3] {
+        let node = &app.node;
+        let status = app.node.status();
+        let is_running_kelson = |id: u64| app.runs_kelson(id) && node.active_since(id).is_some();
+        let is_asker = !members.iter().any(|id| *id < status.member_id && is_running_kelson(*id));
+        let mut rounds: [Vec<u64>; 3] = Default::default();
+        for id in members {
+            let is_due = !self.rests.contains_key(id) || is_asker && status.leader != Some(*id);
+            let round = match node.runs_etcd(*id) {
+                _ if self.doubts.contains_key(id) => 0,
+                true if is_due => 0,
+                false => 1,
+                true => 2,
+            };
+            rounds[round].push(*id);
+        }
+        rounds
+    }
+
+    /// Begins the rest of each etcd that has answered, now or before.
+    fn begin_rests(&mut self, app: &App, tally: &Tally<u32>) {
+        let seconds = (app.reader.sizes().in_use / REST_BYTES).unsigned_abs();
+        let end = Instant::now() + Duration::from_secs(seconds).min(PAUSE_MAX);
+        let etcds = tally.groups().flatten().filter(|id| app.node.runs_etcd(**id));
+        self.rests.values_mut().for_each(|rest| *rest = end);
+        self.rests.extend(etcds.map(|id| (*id, end)));
+    }
+
+    fn count(&mut self, tally: &Tally<u32>) {
+        if let Some(right) = tally.right() {
+            self.doubts.retain(|id, _| !right.contains(id));
+            return self.doubts.extend(tally.wrong().into_iter().map(|id| (id, Doubt::Wrong)));
+        }
+        let is_open = |id: &u64| self.doubts.get(id) != Some(&Doubt::Wrong);
+        let open: Vec<&[u64]> = tally.groups().filter(|ids| ids.iter().any(is_open)).collect();
+        if open.len() > 1 {
+            for id in open.concat() {
+                self.doubts.entry(id).or_insert(Doubt::Undecided);
+            }
+        }
+    }
+}
+
+/// Compares whenever there is a reason, until a majority has other keys.
+pub(crate) async fn until_different(app: &App, results: &Mutex<Results>) -> DiffersFromEtcd {
+    let mut pause = PAUSE_MIN;
+    let mut ticker = app.node.ticker(POLL_INTERVAL);
+    loop {
+        let due = Instant::now() + pause;
+        while Instant::now() < due {
+            ticker.tick_or_idle(!app.node.is_mixed()).await;
+            // An etcd that comes back can have other files.
+            results.lock().rests.retain(|id, _| app.node.runs_etcd(*id));
+        }
+        let begun = Instant::now();
+        if let Err(difference) = compare(app, results).await {
+            return difference;
+        }
+        pause = (begun.elapsed() * PAUSE_PART).clamp(PAUSE_MIN, PAUSE_MAX);
+    }
+}
+
+/// Compares once, if there is a reason.
+pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), DiffersFromEtcd> {
+    let own = app.node.status().member_id;
+    let members = others(app);
+    let before = {
+        let doubts = &mut results.lock().doubts;
+        doubts.retain(|id, _| *id == own || members.contains(id));
+        // A dispute ends when the other side has left the cluster.
+        if members.is_empty() {
+            doubts.clear();
+        }
+        doubts.clone()
+    };
+    let since = app.reader.chain_since() as i64;
+    let is_new = is_unconfirmed(app).await;
+    if members.is_empty()
+        || (!members.iter().any(|id| app.node.runs_etcd(*id)) && before.is_empty() && !is_new)
+    {
+        return Ok(());
+    }
+    if !is_new && results.lock().all_rest(app, &members) {
+        return Ok(());
+    }
+    let Some(mut poll) = Poll::begin(app).await else { return Ok(()) };
+    // Each answer costs its member a hash, so the rest is asked only if it is needed for a majority.
+    let is_outvoted = |tally: &Tally<u32>| tally.wrong().contains(&own);
+    let [watched, kelsons, etcds] = results.lock().rounds(app, &members);
+    let is_routine = !is_new && watched.is_empty();
+    let is_settled = |tally: &Tally<u32>| {
+        tally.right().is_some()
+            || is_routine && !tally.differs() && tally.groups().flatten().count() > 1
+    };
+    poll.ask(&watched, is_outvoted).await;
+    poll.ask(&kelsons, is_settled).await;
+    poll.ask(&etcds, is_settled).await;
+    if poll.tally.differs() && !poll.is_proof().await {
+        return Ok(());
+    }
+    let tally = &poll.tally;
+    let revision = poll.ours.hash_revision;
+    if let Some(right) = tally.right() {
+        if !right.contains(&own) {
+            return Err(DiffersFromEtcd { revision, members: named(app, right), own });
+        }
+        if is_new {
+            confirm(app, since).await;
+        }
+    }
+    if is_settled(tally) {
+        results.lock().begin_rests(app, tally);
+    }
+    let answers = tally.groups().flatten().count() - 1;
+    let doubts = {
+        let mut results = results.lock();
+        results.count(tally);
+        results.revision = if answers > 0 { revision } else { results.revision };
+        results.doubts.clone()
+    };
+    if !tally.differs() {
+        tracing::debug!(revision, members = answers, "compared the keys with the other members");
+    }
+    let news = |kind: Doubt| {
+        let is_news = |id: &u64| doubts.get(id) == Some(&kind) && before.get(id) != Some(&kind);
+        doubts.keys().copied().filter(is_news).collect::<Vec<_>>()
+    };
+    for id in news(Doubt::Wrong) {
+        let member = named(app, &[id]);
+        let fix = replacement(&format!("{id:x}"));
+        tracing::error!(revision, member, fix, "a member has other keys than the majority");
+    }
+    if !news(Doubt::Undecided).is_empty() {
+        let sides: Vec<String> = tally.groups().map(|ids| named(app, ids)).collect();
+        let members = sides.join(" against ");
+        let fix = UNDECIDED;
+        tracing::error!(
+            revision,
+            members,
+            fix,
+            "members have different keys, and none has a majority"
+        );
+    }
+    Ok(())
+}
+
+/// Such as `etcd on 8e9e (m1), Kelson on 91bc (m2)`.
+fn named(app: &App, ids: &[u64]) -> String {
+    let mut rows = app.reader.members();
+    rows.retain(|row| ids.contains(&row.id));
+    rows.sort_by_cached_key(|row| !app.node.runs_etcd(row.id));
+    let each = rows.iter().map(|row| {
+        let binary = if app.node.runs_etcd(row.id) { "etcd" } else { "Kelson" };
+        format!(
+            "{binary} on {:x} ({})",
+            row.id,
+            kelson_report::text::shortened(row.name.as_bytes())
+        )
+    });
+    each.collect::<Vec<_>>().join(", ")
+}
+
+/// Whether the keys come from a file, and no majority has confirmed them yet.
+pub(crate) async fn is_unconfirmed(app: &App) -> bool {
+    let since = app.reader.chain_since() as i64;
+    if since == 0 {
+        return false;
+    }
+    let reader = app.reader.clone();
+    let noted = tokio::task::spawn_blocking(move || Note::Compared.read(&reader)).await;
+    !matches!(noted, Ok(Ok(Some(index))) if index == since)
+}
+
+async fn confirm(app: &App, since: i64) {
+    let reader = app.reader.clone();
+    let noted = tokio::task::spawn_blocking(move || Note::Compared.keep(&reader, since)).await;
+    if let Ok(Err(error)) = noted {
+        tracing::warn!(%error, "cannot record that the keys are confirmed; they are compared again");
+    }
+}

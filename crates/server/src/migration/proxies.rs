@@ -1,0 +1,66 @@
+//! Finds peer URLs that pass no HTTP/2, this member's own included. Beside etcd members such a proxy does no harm
+//! yet, so the first migrated member has to tell of it, while etcd still has the quorum.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kelson_raft::{Http2Answer, probe_http2};
+
+use crate::app::App;
+
+/// Time between two tries of a URL that is not known to pass.
+const ROUND: Duration = Duration::from_secs(3);
+
+/// Runs until the future is dropped.
+pub(crate) async fn run(app: App) {
+    let (_, own) = app.node.ids();
+    let mut ticker = app.node.ticker(ROUND);
+    let mut passing = BTreeSet::new();
+    loop {
+        ticker.tick().await;
+        let mut urls = app.node.peer_urls();
+        // Nobody calls a member that is alone.
+        if urls.iter().all(|(id, _)| *id == own) {
+            urls.clear();
+        }
+        app.probes.http1_proxies.lock().retain(|url, _| urls.iter().any(|(_, it)| it == url));
+        let answers = |id: u64| id == own || app.probes.active_since(id).is_some();
+        passing.retain(|url: &(u64, String)| urls.contains(url) && answers(url.0));
+        urls.retain(|url| !passing.contains(url));
+        let probes = urls.iter().map(|(_, url)| probe_http2(app.node.connector(), url));
+        let probed = join_all(probes).await;
+        for ((id, url), answer) in urls.into_iter().zip(probed) {
+            match answer {
+                Ok((Http2Answer::Proxy(how), _)) => note_proxy(&app, id, url, how),
+                Ok((Http2Answer::Refused, _)) if id == own => {
+                    note_proxy(&app, id, url, "it refuses HTTP/2".to_owned());
+                }
+                // So does a proxy for TCP that takes its member for down.
+                Ok((Http2Answer::Closed, _)) if !app.node.runs_etcd(id) => {}
+                Ok(_) => {
+                    app.probes.http1_proxies.lock().remove(&url);
+                    passing.insert((id, url));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+fn note_proxy(app: &App, member: u64, url: String, how: String) {
+    let text = format!("{url}: {how}");
+    if app.probes.http1_proxies.lock().insert(url, text.clone()).is_none() {
+        let words = "a peer URL leads through a proxy that passes no HTTP/2, which members of Kelson need between \
+                     them: let the proxy pass TCP or speak HTTP/2 to its member, and migrate no other member until then";
+        let detail = format!("A proxy passes no HTTP/2 at {text}");
+        // As `error`, it stands beside those of the failed calls, which name only the symptom.
+        tracing::warn!(
+            event = "http1-proxy",
+            "member-id" = format!("{member:x}"),
+            detail,
+            error = detail,
+            "{words}"
+        );
+    }
+}

@@ -1,0 +1,22 @@
+//! Passes what the probes have found to the raft crate, which decides whether the leader hands over.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use kelson_raft::Opinions;
+
+use crate::app::App;
+
+pub(crate) fn share_opinions(app: &App) {
+    // Not the `App`, whose node would then own itself.
+    let probes = Arc::clone(&app.probes);
+    app.node.set_opinions(move || {
+        let now = Instant::now();
+        let mut opinions = probes.leader_quality.lock().opinions(now);
+        if let Some(since) = now.checked_sub(Opinions::CALL_SILENCE) {
+            let members = probes.round_trips().into_iter().map(|(member, _)| member);
+            opinions.not_calling.extend(members.filter(|it| probes.only_answers(*it, since)));
+        }
+        opinions
+    });
+}

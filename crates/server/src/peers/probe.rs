@@ -1,0 +1,212 @@
+//! Asks every other member for its version: once a second, or, if it does not answer, ten times a
+//! second and whenever it calls. The answers show since when a member has been connected, its
+//! round-trip time and its version; the calls of other members show which of them can reach this
+//! one. Member changes, metrics, the cluster version and `leadership` use the results. A removed
+//! member is told so once. To a member that answers, all connections are kept open.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use kelson_api::command::MemberPublish;
+use kelson_api::command::command::Op;
+use kelson_api::peer::side_client::SideClient;
+use kelson_api::peer::{VersionReply, VersionRequest};
+use kelson_raft::{Node, member_name};
+use kelson_report::text::shortened;
+use tokio::task::{AbortHandle, Id, JoinSet};
+use tonic::Code;
+
+use super::leader_quality::SLOW_LEADER;
+use crate::app::{App, BackupAbility};
+use crate::events::{tell, tell_trouble};
+use crate::migration::binaries::Binary;
+
+/// Time between two requests to a member that does not answer. Member changes require a member to
+/// have answered for some time, so the first answer must not come late. Source: how often etcd
+/// dials a peer.
+pub(crate) const RETRY: Duration = Duration::from_millis(100);
+
+/// A member that answers is asked once a second.
+const ROUND: Duration = Duration::from_secs(1);
+/// The leader is asked more often, to estimate its latency, unless the cluster is idle and the leader quick.
+const LEADER_ROUND: Duration = Duration::from_millis(200);
+
+/// Longest wait for an answer. Source: etcd's read timeout of peer connections.
+const ANSWER_TIME: Duration = Duration::from_secs(5);
+
+/// Asks the other members until the future is dropped.
+pub(crate) async fn run(app: App) {
+    let mut ticker = app.node.ticker(RETRY);
+    // Each member gets at most one request at a time, so a silent member does not delay the
+    // requests to others.
+    let mut asking = JoinSet::new();
+    // The members that have not answered yet, each with the task that asks it.
+    let mut tasks: BTreeMap<u64, Id> = BTreeMap::new();
+    let mut holding: BTreeMap<u64, AbortHandle> = BTreeMap::new();
+    let mut holders = JoinSet::new();
+    let mut before = Duration::ZERO;
+    let mut now = Duration::ZERO;
+    loop {
+        while let Some(answered) = asking.try_join_next() {
+            match answered {
+                Ok(member) => drop(tasks.remove(&member)),
+                Err(error) => {
+                    tracing::error!(%error, "asking a member failed");
+                    tasks.retain(|_, task| *task != error.id());
+                }
+            }
+        }
+        let own = app.node.status().member_id;
+        let members = app.reader.members().into_iter().map(|member| member.id);
+        let others: Vec<u64> = members.filter(|id| *id != own).collect();
+        for member in app.probes.retain(&others) {
+            asking.spawn(notify_removed(app.clone(), member));
+        }
+        while holders.try_join_next().is_some() {}
+        holding.retain(|member, task| {
+            if !others.contains(member) {
+                task.abort();
+            }
+            !task.is_finished()
+        });
+        let has_begun = |round: Duration| {
+            before.as_millis() / round.as_millis() < now.as_millis() / round.as_millis()
+        };
+        let leader = app.node.status().leader.filter(|_| has_begun(LEADER_ROUND));
+        for &member in &others {
+            let is_due = has_begun(ROUND)
+                || leader == Some(member) && !app.node.runs_etcd(member)
+                || app.probes.active_since(member).is_none();
+            if app.probes.active_since(member).is_some() {
+                let hold = || holders.spawn(app.node.hold_connections(member));
+                holding.entry(member).or_insert_with(hold);
+            }
+            if is_due && !tasks.contains_key(&member) {
+                app.probes.record_request(member, Instant::now());
+                tasks.insert(member, asking.spawn(ask(app.clone(), member)).id());
+            }
+        }
+        let may_idle = others.iter().all(|id| app.probes.active_since(*id).is_some())
+            && !app.probes.leader_quality.lock().has_slow_round_trip();
+        before = now;
+        tokio::select! {
+            tick = ticker.tick_or_idle(may_idle) => now = tick,
+            () = app.probes.unexpected_call.notified() => {}
+        }
+    }
+}
+
+/// Tells a removed member that it was removed, because no leader calls it any more. Returns its id.
+async fn notify_removed(app: App, member: u64) -> u64 {
+    if app.reader.removed_members().contains(&member) {
+        let mut client = SideClient::new(app.node.peer_channel(member));
+        let told = client.version(Node::removal_notice(VersionRequest {}));
+        // A member that misses this learns it when its own requests are refused.
+        let _answer = tokio::time::timeout(ANSWER_TIME, told).await;
+    }
+    member
+}
+
+/// Asks one member for its version. Returns its id.
+async fn ask(app: App, member: u64) -> u64 {
+    let started = Instant::now();
+    let mut client = SideClient::new(app.node.peer_channel(member));
+    let mut request = tonic::Request::new(VersionRequest {});
+    let quality = &app.probes.leader_quality;
+    if app.node.status().leader == Some(member)
+        && quality.lock().complains(member, &app.node.voters(), started)
+    {
+        request.metadata_mut().insert(SLOW_LEADER, 1.into());
+    }
+    let asked = client.version(request);
+    let answer = tokio::time::timeout(ANSWER_TIME, asked).await;
+    let peers = &app.metrics.peers;
+    let to = format!("{member:x}");
+    match answer {
+        Ok(Ok(answer)) => {
+            peers.round_trip.with_label_values(&[&to]).observe(started.elapsed().as_secs_f64());
+            app.probes.record_round_trip(member, started.elapsed());
+            quality.lock().record(member, Instant::now(), started.elapsed());
+            quality.lock().record_avoidance(member, answer.metadata());
+            app.probes.record_backup_ability(member, BackupAbility::read(answer.metadata()));
+            app.probes.own_backups.hear(answer.metadata());
+            note_binary(&app, member, &answer);
+            let answer = answer.into_inner();
+            if app.probes.version(member).is_some() && app.probes.active_since(member).is_none() {
+                let detail = format!("{} answers again", member_name(&app.reader, member));
+                tell("answer", Some(member), "remote peer answers again", &detail);
+            }
+            app.probes.record_answer(member, answer.etcd_version, Instant::now());
+            // etcd makes no such calls. Its messages come over the connections of this member.
+            if answer.kelson_version.is_empty() {
+                app.probes.record_call(member, Instant::now());
+            }
+            if answer.takes_caller_for_etcd {
+                publish_again(&app).await;
+            }
+        }
+        Ok(Err(_)) | Err(_) => {
+            if let Ok(Err(refusal)) = &answer {
+                app.node.check_refusal(member, refusal);
+                let reason = shortened(refusal.message().as_bytes());
+                // A new member applies the past of its cluster, in which another one may have its address.
+                // It may have caught up while it waited for the answer.
+                let rows = app.reader.members();
+                let is_listed = |id| rows.iter().any(|row| row.id == id);
+                if refusal.code() == Code::FailedPrecondition
+                    && is_listed(app.node.status().member_id)
+                    && is_listed(member)
+                    && app.probes.record_refusal(member, &reason)
+                {
+                    let detail =
+                        format!("{} refuses requests: {reason}", member_name(&app.reader, member));
+                    tell_trouble("refused", None, "a remote peer refuses this member", &detail);
+                }
+            }
+            if app.probes.record_failure(member) {
+                let own = format!("{:x}", app.node.status().member_id);
+                peers.disconnected.with_label_values(&[&own, &to]).inc();
+                let words = "lost TCP streaming connection with remote peer";
+                let detail = format!("{} does not answer", member_name(&app.reader, member));
+                tell_trouble("no-answer", Some(member), words, &detail);
+            }
+        }
+    }
+    member
+}
+
+/// Within a rollback window, only the answers tell when a member changes its binary.
+fn note_binary(app: &App, member: u64, answer: &tonic::Response<VersionReply>) {
+    let (binary, code, change) = match answer.get_ref().kelson_version.is_empty() {
+        true => (Binary::Etcd, "hand-back", "runs etcd again"),
+        false => (Binary::Kelson, "swap", "runs Kelson in place of etcd"),
+    };
+    if app.probes.binaries.hear(member, binary, answer.metadata()) {
+        let detail = format!("{} {change}", member_name(&app.reader, member));
+        tell(code, Some(member), "a member changes its program", &detail);
+    }
+}
+
+/// Repeats that this member runs Kelson, and says it for those that cannot because they are down. A member
+/// whose state has come from an etcd knows neither, and would let itself be exported into a cluster that
+/// expects no etcd.
+async fn publish_again(app: &App) {
+    let own = app.node.status().member_id;
+    for id in app.reader.members().iter().map(|row| row.id) {
+        let is_due = id == own || app.probes.active_since(id).is_none() && !app.node.runs_etcd(id);
+        // After the barrier, this member knows if that one is being handed back.
+        if !is_due
+            || app.reader.storage_uuid(id).is_none()
+            || app.node.read_barrier().await.is_err()
+        {
+            continue;
+        }
+        let row = app.reader.members().into_iter().find(|row| row.id == id);
+        if let (Some(row), Some(storage_uuid)) = (row, app.reader.storage_uuid(id)) {
+            let publish =
+                MemberPublish { id, name: row.name, client_urls: row.client_ur_ls, storage_uuid };
+            // After a failure, the next answer leads here again.
+            drop(app.node.propose(Op::MemberPublish(publish)).await);
+        }
+    }
+}

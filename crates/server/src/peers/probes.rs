@@ -1,0 +1,280 @@
+//! What this member knows of its connections to the others: which of them answer, since when and
+//! with which version, and which of them call. `probe` asks them and records the
+//! answers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, SetOnce};
+
+use super::leader_quality::LeaderQuality;
+use crate::backups::health::{BackupAbility, BackupHealth};
+use crate::migration::binaries::Binaries;
+
+/// How long a member that has never answered does not count as down: after a start, the first
+/// connection may need several attempts.
+const UNKNOWN_TIME: Duration = Duration::from_secs(1);
+
+/// A member that runs calls more often than this.
+const CALL_GAP: Duration = Duration::from_secs(2);
+
+/// What this member knows of its connections to the others.
+#[derive(Default)]
+pub(crate) struct Probes {
+    /// This member defragments by itself, or asks for its turn.
+    pub(crate) is_defragmenting: AtomicBool,
+    members: Mutex<BTreeMap<u64, PeerState>>,
+    /// Notified when a member calls that is not known to be connected.
+    pub(crate) unexpected_call: Notify,
+    /// This member has published itself since its start. It tells that to those who ask.
+    pub(crate) has_published: AtomicBool,
+    /// It was restored, and the cluster has yet to raise the revision. It tells that, too.
+    pub(crate) awaits_raise: AtomicBool,
+    /// It has waited for long that a majority confirms its revision.
+    pub(crate) lacks_confirmation: AtomicBool,
+    /// Set once its revision is confirmed, and raised if it was restored. No backup may come before that.
+    pub(crate) has_checked_data: SetOnce<()>,
+    pub(crate) leader_quality: Mutex<LeaderQuality>,
+    pub(crate) own_backups: Arc<BackupHealth>,
+    pub(crate) binaries: Binaries,
+    /// The peer URLs that pass no HTTP/2, each with a text that says so.
+    pub(crate) http1_proxies: Mutex<BTreeMap<String, String>>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct PeerState {
+    /// When it was asked for the first time.
+    first_asked: Option<Instant>,
+    /// Since when it has answered every request.
+    active_since: Option<Instant>,
+    /// When it last called this member.
+    last_heard: Option<Instant>,
+    /// Since when it has kept calling without an answer from it.
+    only_calls_since: Option<Instant>,
+    /// From its last answer.
+    version: Option<String>,
+    backups: BackupAbility,
+    round_trip: Duration,
+    /// Why it takes no calls of this member.
+    refusal: Option<String>,
+}
+
+impl Probes {
+    /// The header by which other members learn of `is_defragmenting`.
+    pub(crate) const DEFRAGMENTING: &str = "kelson-defragmenting";
+
+    /// Since when a member has answered every request; `None` if it did not answer the last one.
+    #[must_use]
+    pub(crate) fn active_since(&self, member: u64) -> Option<Instant> {
+        self.members.lock().get(&member)?.active_since
+    }
+
+    /// Whether a member that has never answered may still do so: it was first asked less than a
+    /// second ago.
+    #[must_use]
+    pub(crate) fn is_unknown(&self, member: u64, now: Instant) -> bool {
+        let members = self.members.lock();
+        let Some(peer) = members.get(&member) else { return true };
+        let asked = peer.first_asked.map_or(Duration::ZERO, |asked| now.duration_since(asked));
+        peer.version.is_none() && asked < UNKNOWN_TIME
+    }
+
+    /// The version in the last answer of a member.
+    #[must_use]
+    pub(crate) fn version(&self, member: u64) -> Option<String> {
+        self.members.lock().get(&member)?.version.clone()
+    }
+
+    /// The last round trip to each member that answers.
+    pub(crate) fn round_trips(&self) -> Vec<(u64, Duration)> {
+        let members = self.members.lock();
+        members
+            .iter()
+            .filter_map(|(id, peer)| peer.active_since.map(|_| (*id, peer.round_trip)))
+            .collect()
+    }
+
+    pub(crate) fn record_backup_ability(&self, member: u64, ability: BackupAbility) {
+        self.members.lock().entry(member).or_default().backups = ability;
+    }
+
+    /// `None` if the member is down.
+    pub(crate) fn backup_ability(&self, member: u64) -> Option<BackupAbility> {
+        let told = self
+            .members
+            .lock()
+            .get(&member)
+            .and_then(|peer| peer.active_since.map(|_| peer.backups));
+        told.or_else(|| self.is_unknown(member, Instant::now()).then_some(BackupAbility::Unknown))
+    }
+
+    pub(crate) fn record_round_trip(&self, member: u64, time: Duration) {
+        self.members.lock().entry(member).or_default().round_trip = time;
+    }
+
+    /// Records a call from a member. It can be reached now, so it is asked at once if it was not
+    /// connected.
+    pub(crate) fn record_call(&self, member: u64, now: Instant) {
+        let is_active = {
+            let mut members = self.members.lock();
+            let peer = members.entry(member).or_default();
+            let has_paused = peer.last_heard.replace(now).is_none_or(|last| now - last >= CALL_GAP);
+            let since = peer.only_calls_since.filter(|_| !has_paused).unwrap_or(now);
+            peer.only_calls_since = peer.active_since.is_none().then_some(since);
+            peer.active_since.is_some()
+        };
+        if !is_active {
+            self.unexpected_call.notify_one();
+        }
+    }
+
+    /// Whether a member answers but has not called since `since`, although it should once a second.
+    pub(crate) fn only_answers(&self, member: u64, since: Instant) -> bool {
+        let members = self.members.lock();
+        let Some(peer) = members.get(&member) else { return false };
+        peer.active_since.is_some() && peer.last_heard.is_none_or(|heard| heard < since)
+    }
+
+    /// The members that keep calling, and neither answer nor refuse.
+    pub(crate) fn only_calling(&self, now: Instant) -> Vec<u64> {
+        let only_calls = |peer: &PeerState| {
+            let Some((first, last)) = peer.only_calls_since.zip(peer.last_heard) else {
+                return false;
+            };
+            peer.refusal.is_none() && last - first >= CALL_GAP && now - last < CALL_GAP
+        };
+        let members = self.members.lock();
+        members.iter().filter(|(_, peer)| only_calls(peer)).map(|(id, _)| *id).collect()
+    }
+
+    /// Forgets all members except these. Returns the ones that it forgot.
+    pub(crate) fn retain(&self, known: &[u64]) -> Vec<u64> {
+        let mut members = self.members.lock();
+        let gone = members.keys().copied().filter(|id| !known.contains(id)).collect();
+        members.retain(|id, _| known.contains(id));
+        gone
+    }
+
+    pub(crate) fn record_request(&self, member: u64, now: Instant) {
+        self.members.lock().entry(member).or_default().first_asked.get_or_insert(now);
+    }
+
+    pub(crate) fn record_answer(&self, member: u64, version: String, now: Instant) {
+        let mut members = self.members.lock();
+        let peer = members.entry(member).or_default();
+        peer.active_since.get_or_insert(now);
+        peer.only_calls_since = None;
+        peer.version = Some(version);
+        peer.refusal = None;
+    }
+
+    /// Returns whether this is news.
+    pub(crate) fn record_refusal(&self, member: u64, reason: &str) -> bool {
+        let mut members = self.members.lock();
+        members.entry(member).or_default().refusal.replace(reason.to_owned()).is_none()
+    }
+
+    /// The members that take no calls of this one, each with its reason.
+    pub(crate) fn refusals(&self) -> Vec<(u64, String)> {
+        let members = self.members.lock();
+        members.iter().filter_map(|(id, peer)| Some((*id, peer.refusal.clone()?))).collect()
+    }
+
+    /// Returns whether the member was connected until now.
+    pub(crate) fn record_failure(&self, member: u64) -> bool {
+        let mut members = self.members.lock();
+        members.entry(member).or_default().active_since.take().is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_failure_restarts_the_time() {
+        let probes = Probes::default();
+        let start = Instant::now();
+        assert_eq!(probes.active_since(7), None);
+        assert!(!probes.record_failure(7), "it never was connected");
+        probes.record_answer(7, "3.7.1".to_owned(), start);
+        probes.record_answer(7, "3.7.3".to_owned(), start + Duration::from_secs(1));
+        assert_eq!(probes.active_since(7), Some(start));
+        assert!(probes.record_failure(7));
+        assert_eq!((probes.active_since(7), probes.version(7)), (None, Some("3.7.3".to_owned())));
+        probes.record_answer(8, "3.7.3".to_owned(), start);
+        assert_eq!(probes.retain(&[8, 9]), [7]);
+        assert_eq!(probes.retain(&[8, 9]), [0_u64; 0], "once");
+        assert_eq!(probes.version(7), None);
+    }
+
+    /// Right after this member starts, another one that has not answered yet must not count as
+    /// down: a member change could then remove a healthy member without the quorum check.
+    #[test]
+    fn one_that_never_answered_is_unknown_for_a_second() {
+        let probes = Probes::default();
+        let start = Instant::now();
+        assert!(probes.is_unknown(7, start), "it was not asked yet");
+        probes.record_request(7, start);
+        assert!(!probes.record_failure(7));
+        probes.record_request(7, start + Duration::from_millis(900));
+        assert!(probes.is_unknown(7, start + Duration::from_millis(999)));
+        assert!(!probes.is_unknown(7, start + UNKNOWN_TIME), "asked for a second");
+        probes.record_request(8, start);
+        probes.record_answer(8, "3.7.3".to_owned(), start);
+        assert!(probes.record_failure(8));
+        assert!(!probes.is_unknown(8, start), "it answered, and does no more");
+    }
+
+    #[test]
+    fn one_that_answers_and_does_not_call_is_told_from_one_that_is_away() {
+        let probes = Probes::default();
+        let start = Instant::now();
+        let second = Duration::from_secs(1);
+        assert!(!probes.only_answers(7, start), "nothing is known");
+        probes.record_call(7, start);
+        assert!(!probes.only_answers(7, start + second), "it calls and does not answer");
+        probes.record_answer(7, "3.7.3".to_owned(), start);
+        assert!(!probes.only_answers(7, start), "it called just then");
+        assert!(probes.only_answers(7, start + second));
+        probes.record_answer(8, "3.7.3".to_owned(), start);
+        assert!(probes.only_answers(8, start), "it never called");
+        assert!(probes.record_failure(8));
+        assert!(!probes.only_answers(8, start), "it is away");
+    }
+
+    #[test]
+    fn one_that_keeps_calling_without_answering_is_told_from_one_that_starts_or_ends() {
+        let probes = Probes::default();
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        probes.record_answer(7, "3.7.3".to_owned(), at(0));
+        (0..5).for_each(|second| probes.record_call(7, at(second)));
+        probes.record_failure(7);
+        assert_eq!(probes.only_calling(at(5)), [0_u64; 0], "it has just ended");
+        probes.record_call(7, at(9));
+        assert_eq!(probes.only_calling(at(9)), [0_u64; 0], "it starts");
+        (10..12).for_each(|second| probes.record_call(7, at(second)));
+        assert_eq!(probes.only_calling(at(12)), [7]);
+        assert_eq!(probes.only_calling(at(13)), [0_u64; 0]);
+    }
+
+    #[tokio::test]
+    async fn a_call_of_one_that_is_not_connected_wakes_who_asks() {
+        let probes = Probes::default();
+        let woken =
+            || tokio::time::timeout(Duration::from_millis(10), probes.unexpected_call.notified());
+        let now = Instant::now();
+        probes.record_answer(7, "3.7.3".to_owned(), now);
+        probes.record_call(7, now);
+        assert!(woken().await.is_err(), "it is known to be connected");
+        probes.record_call(8, now);
+        assert!(woken().await.is_ok(), "never asked");
+        assert!(probes.record_failure(7));
+        probes.record_call(7, now);
+        assert!(woken().await.is_ok(), "silent before, and now it calls");
+    }
+}

@@ -1,0 +1,3 @@
+//! The checks that a restored, recovered or migrated member passes before it serves clients.
+
+pub(crate) mod raise;

@@ -1,0 +1,122 @@
+//! Has the cluster raise its revision before a restored or recovered member serves, so that no client sees a revision
+//! twice. An etcd cannot apply that log entry, so nothing is raised beside one.
+
+use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, SystemTime};
+
+use futures::future::join_all;
+use kelson_api::command::command::Op;
+use kelson_etcd_files::Note;
+use kelson_raft::member_name;
+use kelson_storage::{OpenError, PendingRaise, blocking};
+use tokio::time::{Instant, sleep};
+
+use crate::app::App;
+use crate::events::tell;
+use crate::peers::key_hashes::others;
+use crate::peers::revisions::newest_state;
+
+/// How long a member that has not started is waited for, to learn which program it runs.
+const START_WAIT: Duration = Duration::from_secs(3);
+/// How long a member without a mark waits for the raise that another member has announced.
+const RAISE_WAIT: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// What the other members say.
+#[derive(Default)]
+struct Others {
+    /// One that runs etcd, or a Kelson that cannot raise its revision.
+    unable: Option<u64>,
+    has_silent: bool,
+    awaits_raise: bool,
+}
+
+impl Others {
+    async fn ask(app: &App) -> Self {
+        let answers = others(app).into_iter().map(async |id| (id, newest_state(app, id).await));
+        let mut all = Self::default();
+        for (id, answer) in join_all(answers).await {
+            let is_unable = match answer {
+                Some(reply) => reply.awaits_raise.is_none(),
+                None => app.node.runs_etcd(id) || app.reader.has_served(id) && !app.runs_kelson(id),
+            };
+            all.unable = all.unable.or(is_unable.then_some(id));
+            all.has_silent |= answer.is_none() && !app.node.runs_etcd(id);
+            all.awaits_raise |= answer.is_some_and(|reply| reply.awaits_raise());
+        }
+        all
+    }
+}
+
+/// Reads the mark of a restore, and tells the other members of it from now on.
+pub(crate) fn announce(app: &App) -> Result<(), OpenError> {
+    app.probes.awaits_raise.store(PendingRaise::read(member_dir(app))?.is_some(), Relaxed);
+    Ok(())
+}
+
+fn member_dir(app: &App) -> &Path {
+    app.reader.state_dir().parent().unwrap_or(Path::new("."))
+}
+
+/// Returns once the revision is raised, or if no raise is due or possible.
+///
+/// # Errors
+/// The mark cannot be read or removed.
+pub(crate) async fn before_serving(app: &App) -> Result<(), OpenError> {
+    let Some(pending) = blocking(|| PendingRaise::read(member_dir(app)))? else {
+        await_raise_of_others(app).await;
+        return Ok(());
+    };
+    let begun = Instant::now();
+    while !pending.is_done(&app.reader) {
+        let others = Others::ask(app).await;
+        if others.has_silent && begun.elapsed() < START_WAIT {
+            sleep(PAUSE).await;
+        } else if let Some(id) = others.unable {
+            let member = member_name(&app.reader, id);
+            tracing::warn!(
+                member,
+                "the restore keeps its revisions, because a member runs etcd or an earlier Kelson: restart all clients that watch"
+            );
+            blocking(|| Note::NotRaised.keep(&app.reader, app.reader.revision()))?;
+            break;
+        } else if let Err(error) = propose(app, pending).await {
+            tracing::warn!(error, "cannot raise the revision; trying again");
+            sleep(START_WAIT / 6).await;
+        }
+    }
+    blocking(|| PendingRaise::remove(member_dir(app)))?;
+    app.probes.awaits_raise.store(false, Relaxed);
+    if let Some(raised) = app.reader.raised().filter(|_| pending.is_done(&app.reader)) {
+        let detail = format!("The revision has risen from {} to {}", raised.from, raised.to);
+        tell("raise", None, "raised the revision, and compacted the earlier ones", &detail);
+    }
+    Ok(())
+}
+
+async fn propose(app: &App, pending: PendingRaise) -> Result<(), String> {
+    let outcome = app.node.propose(Op::RaiseRevision(pending.command(SystemTime::now()))).await;
+    outcome.map_err(|error| error.to_string())?.result.map(drop).map_err(|error| error.to_string())
+}
+
+/// etcd's tools leave no mark, but another member of the same restore may have one.
+async fn await_raise_of_others(app: &App) {
+    let reader = &app.reader;
+    let has_own_file = reader.is_imported() && reader.installed().index == 0;
+    let begun = Instant::now();
+    while has_own_file
+        && !reader.has_served(app.node.status().member_id)
+        && reader.raised().is_none()
+    {
+        let others = Others::ask(app).await;
+        let wait =
+            if others.awaits_raise { RAISE_WAIT } else { START_WAIT * others.has_silent.into() };
+        if begun.elapsed() >= wait {
+            // The raise may have been committed before the answers.
+            let _serves_without_leader = app.node.read_barrier().await;
+            return;
+        }
+        sleep(PAUSE).await;
+    }
+}

@@ -1,0 +1,373 @@
+//! Keeps this member's store below its quota without an operator. It warns before the quota is
+//! reached, gives the space of deleted data back to the disk, and ends the NOSPACE alarm of this
+//! member once there is room again, unless a client has raised it. The leader also ends the alarms
+//! of removed members, which nobody else would.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use kelson_api::etcdserverpb::alarm_request::AlarmAction;
+use kelson_api::peer::ChainRequest;
+use kelson_api::peer::side_client::SideClient;
+use kelson_storage::{DefragmentError, Reader, StoreMaintenance};
+use tokio::time::MissedTickBehavior;
+
+use super::quota;
+use crate::app::{App, Probes};
+
+/// Time between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// From this share of the quota on, the member warns, and rewrites files to free space. Unit:
+/// percent.
+const NEARLY_FULL: i64 = 80;
+/// The alarm ends below this share. The distance to the quota keeps it from returning at once.
+/// Unit: percent.
+const ROOM_AGAIN: i64 = 90;
+/// The alarm ends after so many checks that found room. By then, a script has seen the alarm that
+/// it wants to end.
+const CALM_CHECKS: u32 = 3;
+/// Files are rewritten if this share of the quota was freed since the last time. Unit: percent.
+const FREED: i64 = 5;
+/// Without an alarm, files are rewritten after at least this many checks, which is an hour: the
+/// database reuses freed space anyway.
+const REWRITE_CHECKS: u32 = 720;
+/// A better chance waits so many times as long as the last rewrite took, because compactions wait for a
+/// rewrite, and a script may ask for many small ones.
+const REST: u32 = 3;
+/// A rewrite that had no room is tried again once so much more is free. Unit: bytes.
+const MORE_ROOM: u64 = 1 << 20;
+
+/// Checks the store until the future is dropped.
+pub(crate) async fn run(app: App) {
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut space = Space::new(app.limits.quota_backend_bytes);
+    loop {
+        tick.tick().await;
+        end_alarms_of_removed_members(&app).await;
+        let causes = &app.alarm_causes;
+        // Read before the alarm, because the start sets it after it has seen the alarm.
+        let is_from_before = causes.earlier_start.load(Ordering::Acquire);
+        let is_raised = quota::is_raised(&app);
+        if is_from_before && !is_raised {
+            causes.earlier_start.store(false, Ordering::Relaxed);
+        }
+        let sizes = app.reader.sizes();
+        if space.should_warn(sizes.total) {
+            tracing::warn!(
+                size = sizes.total,
+                quota = space.quota,
+                "the database has nearly reached its quota; when it is full, writes fail. \
+                 Delete keys and compact, or raise --quota-backend-bytes"
+            );
+        }
+        let chance = Chance::of(&app.reader);
+        let is_pressed = app.node.disk_room() < super::disk::ROOM_AGAIN
+            || app.reader.keys_fill() >= NEARLY_FULL
+                && StoreMaintenance::of(&app.reader).has_sparse_leaves();
+        let relieves =
+            is_pressed && space.should_relieve(sizes.in_use, quota::has_alarm(&app), chance);
+        if space.should_rewrite(sizes.total, sizes.in_use, is_raised, chance) || relieves {
+            wait_for_others(&app).await;
+            let maintenance = StoreMaintenance::of(&app.reader);
+            let start = Instant::now();
+            let rewritten = tokio::task::spawn_blocking(move || maintenance.defragment()).await;
+            app.probes.is_defragmenting.store(false, Ordering::SeqCst);
+            space.rest_after(start.elapsed());
+            let had_no_room = matches!(rewritten, Ok(Err(DefragmentError::NoRoom { .. })));
+            space.too_little = had_no_room.then(|| Chance::of(&app.reader).free_bytes);
+            match rewritten {
+                Ok(Ok(true)) => {
+                    let after = app.reader.sizes().total;
+                    tracing::info!(before = sizes.total, after, "gave space back to the disk");
+                }
+                Ok(Ok(false) | Err(DefragmentError::Stopped(_))) | Err(_) => {}
+                Ok(Err(error)) => tracing::warn!(%error, "defragmentation failed"),
+            }
+        }
+        let is_own = is_from_before || causes.quota.load(Ordering::Relaxed);
+        let could_end = is_raised && is_own && !causes.disks.load(Ordering::Relaxed);
+        let could_end = could_end && app.reader.keys_fill() < ROOM_AGAIN;
+        if space.should_end_alarm(app.reader.charged_bytes(), could_end) {
+            // Cleared first: a write that is refused from now on raises the alarm again.
+            causes.quota.store(false, Ordering::Relaxed);
+            match quota::set(&app, AlarmAction::Deactivate).await {
+                Ok(()) => tracing::info!("there is room again: the NOSPACE alarm has ended"),
+                Err(error) => {
+                    causes.quota.store(true, Ordering::Relaxed);
+                    tracing::warn!(%error, "the NOSPACE alarm could not be ended");
+                }
+            }
+        }
+    }
+}
+
+/// Waits until no other member defragments by itself, unless writes are refused anyway. Each member raises
+/// its flag before it asks, so at least one of two sees the other.
+async fn wait_for_others(app: &App) {
+    let is_busy = |id| async move {
+        let mut client = SideClient::new(app.node.peer_channel(id));
+        let reply = tokio::time::timeout(
+            app.limits.election_timeout,
+            client.chain(ChainRequest::default()),
+        )
+        .await;
+        matches!(reply, Ok(Ok(reply)) if reply.metadata().contains_key(Probes::DEFRAGMENTING))
+    };
+    loop {
+        app.probes.is_defragmenting.store(true, Ordering::SeqCst);
+        let mut others = Vec::from_iter(app.reader.members().iter().map(|member| member.id));
+        others.retain(|id| *id != app.node.status().member_id);
+        let asked = Vec::from_iter(others.into_iter().map(is_busy));
+        if quota::is_raised(app) || !futures::future::join_all(asked).await.contains(&true) {
+            return;
+        }
+        app.probes.is_defragmenting.store(false, Ordering::SeqCst);
+        tokio::time::sleep(Duration::from_millis(500 + getrandom::u64().unwrap_or(0) % 1000)).await;
+    }
+}
+
+async fn end_alarms_of_removed_members(app: &App) {
+    if !app.node.status().is_leader {
+        return;
+    }
+    let removed = app.reader.removed_members();
+    for alarm in app.reader.alarms().iter().filter(|alarm| removed.contains(&alarm.member_id)) {
+        let ended = quota::set_alarm(app, *alarm, AlarmAction::Deactivate).await;
+        if let Err(error) = ended {
+            tracing::warn!(%error, "the alarm of a removed member could not be ended");
+        }
+    }
+}
+
+/// What decides whether a rewrite frees space now. Deleted data leave the files later than the count of
+/// bytes in use, and much later beside a backup.
+#[derive(Clone, Copy)]
+struct Chance {
+    /// Compacted rows are still on disk.
+    is_removing: bool,
+    finished_compaction: i64,
+    free_bytes: u64,
+    /// What can be written before the disk counts as full.
+    usable_bytes: u64,
+}
+
+impl Chance {
+    fn of(reader: &Reader) -> Self {
+        let finished_compaction = StoreMaintenance::of(reader).finished_compaction();
+        let is_removing = finished_compaction < reader.compacted();
+        let (free_bytes, wanted_bytes) =
+            reader.disk_space().map_or((u64::MAX, 0), |disk| (disk.free_bytes, disk.wanted_bytes));
+        let usable_bytes = free_bytes.saturating_sub(wanted_bytes);
+        Self { is_removing, finished_compaction, free_bytes, usable_bytes }
+    }
+}
+
+/// What the last checks have found.
+struct Space {
+    /// 0 or less means no quota. Unit: bytes.
+    quota: i64,
+    has_warned: bool,
+    /// The largest amount of data since files were last rewritten. Unit: bytes.
+    most_in_use: i64,
+    /// Number of checks until files may be rewritten without an alarm.
+    rewrite_pause: u32,
+    /// The finished compaction at the last rewrite during this alarm.
+    tried: Option<i64>,
+    /// The free space after the last rewrite, if that had no room. Unit: bytes.
+    too_little: Option<u64>,
+    /// The finished compaction and the amount of data at the last rewrite for a full disk or memory, or the
+    /// largest amount since.
+    relieved: (i64, i64),
+    /// Number of checks until a better chance is taken.
+    rest: u32,
+    /// The finished compaction at the last check.
+    finished_compaction: i64,
+    calm_checks: u32,
+}
+
+impl Space {
+    fn new(quota: i64) -> Self {
+        Self {
+            quota,
+            has_warned: false,
+            most_in_use: 0,
+            rewrite_pause: 0,
+            tried: None,
+            too_little: None,
+            relieved: (-1, 0),
+            rest: 0,
+            finished_compaction: -1,
+            calm_checks: 0,
+        }
+    }
+
+    fn reaches(&self, total: i64, percent: i64) -> bool {
+        self.quota > 0 && total >= self.quota / 100 * percent
+    }
+
+    /// Whether the store has just become nearly full.
+    fn should_warn(&mut self, total: i64) -> bool {
+        let is_nearly_full = self.reaches(total, NEARLY_FULL);
+        let had_warned = std::mem::replace(&mut self.has_warned, is_nearly_full);
+        is_nearly_full && !had_warned
+    }
+
+    /// Whether rewriting the files may help: data was deleted, and the files are large.
+    fn should_rewrite(&mut self, total: i64, in_use: i64, is_raised: bool, chance: Chance) -> bool {
+        self.most_in_use = self.most_in_use.max(in_use);
+        self.rewrite_pause = self.rewrite_pause.saturating_sub(1);
+        self.rest = self.rest.saturating_sub(1);
+        // On a busy member, the next compaction may always come before the last one has finished.
+        let before = std::mem::replace(&mut self.finished_compaction, chance.finished_compaction);
+        let have_rows_left = !chance.is_removing || chance.finished_compaction != before;
+        // A full disk refuses writes, which only an alarm does anyway.
+        let copy = if chance.is_removing { total } else { total.min(in_use) };
+        let is_harmless = copy.unsigned_abs() <= chance.usable_bytes;
+        let is_due = self.rewrite_pause == 0 && have_rows_left && is_harmless;
+        let has_freed =
+            self.most_in_use - in_use >= self.quota / 100 * FREED && (is_raised || is_due);
+        // The files never need more space than the data, because they are compressed.
+        let is_wasteful = in_use < total / 3 * 2 && is_due;
+        self.tried = self.tried.filter(|_| is_raised);
+        let has_got_room =
+            self.too_little.is_some_and(|free| chance.free_bytes.saturating_sub(free) >= MORE_ROOM);
+        let is_better = |tried| has_got_room || chance.finished_compaction != tried;
+        let may_end_alarm = is_raised
+            && self.reaches(total, ROOM_AGAIN)
+            && self.tried.is_none_or(|tried| self.rest == 0 && is_better(tried));
+        if !self.reaches(total, NEARLY_FULL) || !(has_freed || is_wasteful || may_end_alarm) {
+            return false;
+        }
+        self.most_in_use = in_use;
+        self.rewrite_pause = REWRITE_CHECKS;
+        self.tried = is_raised.then_some(chance.finished_compaction);
+        true
+    }
+
+    /// Whether rewriting the files may relieve a full disk or memory, whatever the quota is. sled gives back
+    /// neither the space nor the leaves of removed rows by itself.
+    fn should_relieve(&mut self, in_use: i64, has_alarm: bool, chance: Chance) -> bool {
+        let (compaction, most_in_use) = &mut self.relieved;
+        *most_in_use = in_use.max(*most_in_use);
+        let has_got_room =
+            self.too_little.is_some_and(|free| chance.free_bytes.saturating_sub(free) >= MORE_ROOM);
+        let is_new = chance.finished_compaction != *compaction || has_got_room;
+        let has_freed = *most_in_use - in_use >= *most_in_use / 100 * FREED;
+        let is_due = has_alarm || has_freed || self.rewrite_pause == 0;
+        if chance.is_removing || self.rest > 0 || !is_new || !is_due {
+            return false;
+        }
+        self.relieved = (chance.finished_compaction, in_use);
+        self.rewrite_pause = REWRITE_CHECKS;
+        true
+    }
+
+    fn rest_after(&mut self, rewrite: Duration) {
+        self.rest = (rewrite * REST).div_duration_f64(CHECK_INTERVAL) as u32;
+    }
+
+    /// Whether an alarm that could end has had room for long enough.
+    fn should_end_alarm(&mut self, total: i64, could_end: bool) -> bool {
+        if !could_end || self.reaches(total, ROOM_AGAIN) {
+            self.calm_checks = 0;
+            return false;
+        }
+        self.calm_checks += 1;
+        self.calm_checks >= CALM_CHECKS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: Chance =
+        Chance { is_removing: false, finished_compaction: 5, free_bytes: 2000, usable_bytes: 900 };
+
+    #[test]
+    fn a_warning_comes_once_for_each_time_of_need() {
+        let mut space = Space::new(1000);
+        let warned = [799, 800, 900, 700, 850].map(|total| space.should_warn(total));
+        assert_eq!(warned, [false, true, false, false, true]);
+        assert!(!Space::new(0).should_warn(i64::MAX), "no quota");
+    }
+
+    #[test]
+    fn files_are_rewritten_when_data_was_deleted() {
+        let mut space = Space::new(1000);
+        assert!(!space.should_rewrite(900, 900, false, GOOD), "nothing was deleted");
+        assert!(
+            Space::new(1000).should_rewrite(900, 500, false, GOOD),
+            "the files have unused space"
+        );
+        assert!(!space.should_rewrite(900, 851, false, GOOD), "little was deleted");
+        assert!(space.should_rewrite(900, 850, false, GOOD));
+        assert!(!space.should_rewrite(900, 850, false, GOOD), "it was just done");
+        assert!(space.should_rewrite(900, 850, true, GOOD), "an alarm is worth one more attempt");
+        assert!(!space.should_rewrite(900, 850, true, GOOD));
+        assert!(!space.should_rewrite(799, 0, true, GOOD), "the files are small enough");
+        assert!(!space.should_rewrite(900, 0, false, GOOD), "too early without an alarm");
+        assert!(space.should_rewrite(900, 0, true, GOOD));
+    }
+
+    #[test]
+    fn an_alarm_gets_one_rewrite_for_each_better_chance() {
+        let mut space = Space::new(1000);
+        for (total, finished_compaction, free_bytes, rewrites, has_room) in [
+            (900, 5, 7, true, false),
+            (900, 5, 6 + MORE_ROOM, false, false),
+            (900, 5, 7 + MORE_ROOM, true, true),
+            (900, 5, 9 * MORE_ROOM, false, true),
+            (900, 6, 0, true, true),
+            (899, 7, 0, false, true),
+        ] {
+            let chance = Chance { finished_compaction, free_bytes, usable_bytes: 0, ..GOOD };
+            let found = space.should_rewrite(total, 900, true, chance);
+            assert_eq!(found, rewrites, "{total} {finished_compaction} {free_bytes}");
+            if found {
+                space.too_little = (!has_room).then_some(free_bytes);
+            }
+        }
+    }
+
+    #[test]
+    fn only_an_alarm_is_worth_a_full_disk() {
+        for (usable_bytes, is_raised, rewrites) in
+            [(499, false, false), (500, false, true), (499, true, true)]
+        {
+            let chance = Chance { usable_bytes, ..GOOD };
+            assert_eq!(Space::new(1000).should_rewrite(900, 500, is_raised, chance), rewrites);
+        }
+    }
+
+    #[test]
+    fn a_better_chance_waits_after_a_long_rewrite() {
+        let mut space = Space::new(1000);
+        assert!(space.should_rewrite(900, 900, true, GOOD));
+        space.rest_after(CHECK_INTERVAL);
+        let better = Chance { finished_compaction: 6, ..GOOD };
+        let rewrites = [better; 4].map(|chance| space.should_rewrite(900, 900, true, chance));
+        assert_eq!(rewrites, [false, false, true, false]);
+    }
+
+    #[test]
+    fn the_rewrite_of_the_hour_waits_until_rows_have_left() {
+        let removing = Chance { is_removing: true, ..GOOD };
+        for later in [GOOD, Chance { finished_compaction: 6, ..removing }] {
+            let mut space = Space::new(1000);
+            assert!(!space.should_rewrite(900, 900, false, GOOD));
+            assert!(!space.should_rewrite(900, 500, false, removing));
+            assert!(space.should_rewrite(900, 800, false, later));
+        }
+    }
+
+    #[test]
+    fn an_alarm_ends_after_a_time_with_room() {
+        let mut space = Space::new(1000);
+        let found = [(899, true), (899, true), (900, true), (899, true), (899, true), (899, true)];
+        let ended = found.map(|(total, raised)| space.should_end_alarm(total, raised));
+        assert_eq!(ended, [false, false, false, false, false, true]);
+        assert!(!space.should_end_alarm(0, false), "there is none");
+    }
+}
