@@ -3,8 +3,9 @@
 //! its entry, in whatever order the keys arrive, and the keys of a range can be counted without
 //! visiting all of them. Revisions and history are handled in `index`.
 //!
-//! Each row that a search looks at is likely a cache miss, so a search for an existing key reads
-//! small arrays instead: one with a key for each block, and one with a tag for each entry.
+//! Each row that a search reads is likely a CPU cache miss. A search for an existing key therefore
+//! reads two small arrays instead: one with a separator key for each block, and one with a 16-bit
+//! hash (the tag) for each entry of the block.
 
 use std::ops::Bound;
 
@@ -12,27 +13,28 @@ use super::entry::IndexEntry;
 use super::pages::{Pages, search};
 use crate::backend::chain::ContentHasher;
 
-/// Largest number of entries in a block. With larger blocks an insertion moves more entries; with
-/// smaller ones a count has to add up more blocks.
+/// Maximum number of entries in a block. With larger blocks an insertion moves more entries. With
+/// smaller blocks, counting a range has to add up more blocks.
 const BLOCK_MAX: usize = 256;
-/// A block grows by this many entries, so at most this many are allocated but unused.
+/// The capacity of a block grows by this many entries at a time, which bounds its unused capacity.
 const GROWTH: usize = 32;
 /// A block that shrinks to this size is merged with a neighbor, if the result still has space to
 /// grow.
 const BLOCK_LOW: usize = BLOCK_MAX / 4;
-/// Largest size of two merged blocks.
+/// Two blocks are merged only if together they have at most this many entries.
 const JOINED_MAX: usize = BLOCK_MAX / 4 * 3;
 /// Number of tags that are compared at once.
 const TAGS_AT_ONCE: usize = 32;
 
-/// All entries. No block is empty.
+/// All index entries in key order. No block is empty.
 #[derive(Default)]
 pub(super) struct Blocks {
     blocks: Pages<Block>,
-    /// For each block, a key that is above all keys before the block, and not above those in it.
-    /// The first one is never compared.
+    /// The separator key of each block. It is greater than all keys in earlier blocks, and not
+    /// greater than any key in its own block. The separator of the first block does not affect a
+    /// search.
     starts: Pages<Box<[u8]>>,
-    /// No key is above this one.
+    /// An upper bound of all keys in the blocks.
     last: Vec<u8>,
     live: u64,
 }
@@ -40,10 +42,10 @@ pub(super) struct Blocks {
 #[derive(Default)]
 struct Block {
     entries: Vec<IndexEntry>,
-    /// The tag of each entry.
+    /// The 16-bit hash of each entry's key, in the order of `entries`.
     tags: Vec<u16>,
     live: u32,
-    /// No entry has a later revision.
+    /// An upper bound of the revisions of the entries in this block.
     newest: i64,
 }
 
@@ -66,7 +68,8 @@ impl Blocks {
         block.position_of(key).map(|at| &block.entries[at])
     }
 
-    /// Returns the position of a key, or as an error the position where it belongs.
+    /// Returns `Ok` with the position of the key if it exists, or `Err` with the position at which
+    /// it would be inserted.
     pub(super) fn find(&self, key: &[u8]) -> Result<Position, Position> {
         let Some(last_block) = self.blocks.last() else { return Err(Position { block: 0, at: 0 }) };
         // Keys often arrive in order, for example when the state is loaded from disk.
@@ -86,7 +89,7 @@ impl Blocks {
         found.map(|at| Position { block: number, at }).map_err(|at| Position { block: number, at })
     }
 
-    /// The block that contains a key if it exists.
+    /// Returns the number of the only block that can contain the key.
     fn block_of(&self, key: &[u8]) -> usize {
         match self.starts.search(|start| (**start).cmp(key)) {
             Ok(block) => block,
@@ -94,12 +97,12 @@ impl Blocks {
         }
     }
 
-    /// The entry at the position of an existing entry.
+    /// Returns the entry at `position`, which must be the position of an existing entry.
     pub(super) fn entry_at(&self, position: Position) -> &IndexEntry {
         &self.blocks[position.block].entries[position.at]
     }
 
-    /// Replaces the entry at a position by one with the same key.
+    /// Replaces the entry at `position` by another entry with the same key.
     pub(super) fn replace(&mut self, position: Position, entry: IndexEntry) {
         let block = &mut self.blocks[position.block];
         block.newest = block.newest.max(entry.main());
@@ -111,8 +114,8 @@ impl Blocks {
         self.live = self.live + u64::from(is_live) - u64::from(was_live);
     }
 
-    /// Inserts the entry of a key at the position where it belongs. Does not read the key from the
-    /// entry, which is likely a cache miss.
+    /// Inserts the entry of a new key at the position that `find` returned. The key is passed
+    /// separately, because reading it from the entry would likely be a CPU cache miss.
     pub(super) fn insert(&mut self, position: Position, key: &[u8], entry: IndexEntry) {
         if self.blocks.is_empty() {
             self.insert_block(0, Block::default(), key);
@@ -208,7 +211,8 @@ impl Blocks {
         self.runs(bounds).flat_map(|(_, run)| run)
     }
 
-    /// As [`Self::range`], without the blocks that have not changed from revision `from` on.
+    /// Like [`Self::range`], but skips the blocks in which no entry has changed at revision `from`
+    /// or later.
     pub(super) fn range_since(
         &self,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
@@ -217,8 +221,8 @@ impl Blocks {
         self.runs(bounds).filter(move |(block, _)| block.newest >= from).flat_map(|(_, run)| run)
     }
 
-    /// The entries of one block. The caller may change how their rows are kept, but no key and not
-    /// whether the key exists.
+    /// Returns the entries of one block. The caller may change how their rows are stored, but must
+    /// not change a key or whether an entry is live.
     pub(super) fn block_mut(&mut self, number: usize) -> Option<&mut [IndexEntry]> {
         self.blocks.get_mut(number).map(|block| block.entries.as_mut_slice())
     }
@@ -242,8 +246,8 @@ impl Blocks {
         self.runs(bounds).map(|(block, run)| u64::from(block.live_in(run))).sum()
     }
 
-    /// Number of entries within bounds, deleted ones included, that come before the live entry with
-    /// number `live`, counted from 0. Counts at most `most`.
+    /// Counts the entries within the bounds, including tombstones, that precede live entry number
+    /// `live`, counted from 0. Stops counting at `most`.
     pub(super) fn count_before(
         &self,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
@@ -258,7 +262,8 @@ impl Blocks {
         before.take(most).count()
     }
 
-    /// The parts of blocks that are within bounds.
+    /// Returns each block that overlaps the bounds, together with its entries that lie within the
+    /// bounds.
     fn runs(
         &self,
         (start, end): (Bound<&[u8]>, Bound<&[u8]>),
@@ -288,11 +293,12 @@ impl Blocks {
 }
 
 impl Block {
-    /// Finds an existing key. Different keys seldom have the same tag, so this reads one row.
+    /// Returns the position of a key in this block, if it exists. Different keys seldom have the
+    /// same tag, so the search usually reads only one row.
     fn position_of(&self, key: &[u8]) -> Option<usize> {
         let tag = tag(key);
         for (chunk, tags) in self.tags.chunks(TAGS_AT_ONCE).enumerate() {
-            // Without an early exit, the compiler uses vector instructions.
+            // This loop has no early exit, so that the compiler can vectorize it.
             if !tags.iter().fold(false, |found, other| found | (*other == tag)) {
                 continue;
             }
@@ -334,7 +340,8 @@ impl Block {
         upper
     }
 
-    /// Frees unused memory, except what the next few insertions may need.
+    /// Frees the unused capacity of the block, except for the space that the next few insertions
+    /// may need.
     fn shrink(&mut self) {
         if self.entries.capacity() > self.entries.len() + 2 * GROWTH {
             self.entries.shrink_to(self.entries.len() + GROWTH);
@@ -349,7 +356,7 @@ impl Block {
     }
 }
 
-/// The tag of a key: 16 bits that depend on all of its bytes.
+/// Returns the tag of a key, which is a 16-bit hash of all its bytes.
 fn tag(key: &[u8]) -> u16 {
     let mut digest = ContentHasher::new(0);
     digest.add_bytes(key);
@@ -442,7 +449,8 @@ mod tests {
             let mut rng = fastrand::Rng::with_seed(seed);
             let mut random = |below: u32| rng.u32(..below);
             for step in 0..40_000_i64 {
-                // Phases of growth and of decline, so that blocks are split and merged.
+                // The test alternates between phases of growth and of decline, so that blocks are
+                // split and merged.
                 let grows = step / 8_000 % 2 == 0;
                 let key = key(random(keys));
                 if random(10) < if grows { 8 } else { 2 } {

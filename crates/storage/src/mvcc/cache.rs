@@ -1,4 +1,5 @@
-//! Rows that were read from disk or decompressed lately. A row never changes, so nothing here becomes outdated.
+//! A cache of the rows that were recently read from disk or decompressed. A row never changes, so
+//! the cache needs no invalidation.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -11,10 +12,11 @@ use crate::base::types::RevisionKey;
 
 /// Memory of a cached row in addition to its key and value. Unit: bytes.
 const ROW_COST: usize = 320;
-/// Number of rows whose first read the cache can remember.
+/// Number of slots in the admission filter, which records the rows that have been read once.
 const FIRST_READS: usize = 1 << 16;
 
-/// A cache that forgets the rows that were not used for the longest time, half of them at once.
+/// An approximate LRU cache with two halves. When the recent half is full, the whole older half is
+/// evicted and the recent half takes its place.
 pub(crate) struct RowCache {
     /// Largest size of each half. Unit: bytes.
     half_max: usize,
@@ -28,7 +30,8 @@ struct Halves {
     recent: Half,
     recent_bytes: usize,
     older: Half,
-    /// Fingerprints of the rows that were offered, each in the slot that its hash selects.
+    /// The admission filter: fingerprints of the rows that were passed to `offer`, each in the slot
+    /// that the row's hash selects.
     offered: Vec<u16>,
 }
 
@@ -63,12 +66,13 @@ impl RowCache {
         if halves.recent.insert(at, row.clone()).is_none() {
             halves.recent_bytes += cost;
         }
-        // Freeing a half takes milliseconds, for which no other reader should wait.
+        // Freeing the evicted half takes milliseconds, so the lock is released first.
         drop(halves);
         drop(forgotten);
     }
 
-    /// Adds a row that was offered before. So one list of all keys takes no memory, and evicts nothing.
+    /// Adds a row only if the same row has been offered before. A single scan of all keys therefore
+    /// takes no cache memory and evicts nothing.
     pub(crate) fn offer(&self, at: RevisionKey, row: &KeyValue) {
         let hash = FixedState::default().hash_one(at);
         let fingerprint = (hash >> 48) as u16 | 1;
@@ -82,7 +86,8 @@ impl RowCache {
         }
     }
 
-    /// Forgets the offers, and the rows that nobody has used since the call before.
+    /// Clears the admission filter, and evicts the rows that have not been used since the previous
+    /// call.
     pub(crate) fn age(&self) {
         let mut halves = self.halves.lock();
         halves.offered = Vec::new();
@@ -93,7 +98,7 @@ impl RowCache {
 }
 
 impl Halves {
-    /// Makes the recent half the older one, and returns the half that leaves.
+    /// Makes the recent half the older half, and returns the evicted half.
     fn shift(&mut self) -> Half {
         self.recent_bytes = 0;
         std::mem::replace(&mut self.older, std::mem::take(&mut self.recent))

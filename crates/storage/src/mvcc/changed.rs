@@ -1,5 +1,5 @@
-//! The history of some key ranges, found through the index or the feed, so that a read costs about what
-//! it returns.
+//! Reads the history of selected key ranges. The changes are found through the index or the feed,
+//! so the cost of a read is roughly proportional to the size of its result.
 
 use std::sync::Arc;
 
@@ -16,9 +16,9 @@ use super::span::KeySpan;
 use super::walk::{FoundRow, read_rows, resolve_all, walk_changes};
 use crate::base::types::{Changes, FeedEvent, RevisionEvents, RevisionKey};
 
-/// One read returns about this many events at most.
+/// Approximate maximum number of events that one read returns.
 const EVENTS_MAX: usize = 1024;
-/// So many revisions are taken from the feed under one lock.
+/// Number of revisions that are copied from the feed per acquisition of its lock.
 const FEED_STEP: usize = 256;
 
 pub(super) struct Change {
@@ -28,7 +28,8 @@ pub(super) struct Change {
     pub(super) newest: IndexEntry,
 }
 
-/// What some changes have replaced. No compaction removes it until this is dropped.
+/// The rows that a list of changes has overwritten or deleted. A pin protects these rows from
+/// compaction until this value is dropped.
 pub struct PreviousRows {
     reader: Reader,
     pin: RevisionPin,
@@ -36,7 +37,8 @@ pub struct PreviousRows {
 }
 
 impl Reader {
-    /// Whether no key of a range has changed from revision `from` on. False if the index cannot tell.
+    /// Returns true if no key of the range has changed at revision `from` or later. Returns false
+    /// if the index no longer has enough history to decide.
     pub fn is_unchanged(&self, key: &Bytes, range_end: &Bytes, from: i64) -> bool {
         let span = KeySpan::new(key, range_end);
         let is_changed = span.bounds(None).is_some_and(|bounds| {
@@ -47,7 +49,8 @@ impl Reader {
         !is_changed && from >= self.compacted()
     }
 
-    /// Whether a revision has changed a key of a range. True if the index cannot tell. Blocking.
+    /// Returns true if the revision has changed a key of the range, or if the index no longer has
+    /// enough history to decide. Blocking.
     pub fn is_changed_at(&self, key: &Bytes, range_end: &Bytes, revision: i64) -> bool {
         let span = KeySpan::new(key, range_end);
         let is_unchanged = walk_changes(&self.state, &span, revision, |index, _, changed| {
@@ -57,21 +60,22 @@ impl Reader {
         !is_unchanged || self.state.compaction.check_present(revision).is_err()
     }
 
-    /// Whether the index has at most so many keys in these ranges, deleted ones included.
+    /// Whether the index has at most `keys_max` keys in these ranges, including deleted keys.
     pub fn has_few_keys(&self, ranges: &[(Bytes, Bytes)], keys_max: usize) -> bool {
         let mut keys = 0;
         ranges.iter().all(|(key, range_end)| {
             let span = KeySpan::new(key, range_end);
             let index = self.state.loaded_index();
             let count = |bounds| index.range(bounds).take(keys_max.saturating_add(1)).count();
-            // The search for a range is not free either.
+            // An empty range counts as one key, because searching for it also takes time.
             keys += span.bounds(None).map_or(0, count).max(1);
             keys <= keys_max
         })
     }
 
-    /// As [`Reader::changes_of`], from the feed alone. Only revisions with a wanted event are returned,
-    /// and only those events count towards the limits. `None` if the feed does not go back to `from`.
+    /// Like [`Reader::changes_of`], but reads only the feed. Only revisions with an event that
+    /// passes `wanted` are returned, and only such events count towards the limits. Returns `None`
+    /// if the feed does not go back to `from`.
     ///
     /// # Errors
     /// `Compacted`.
@@ -104,17 +108,20 @@ impl Reader {
         Ok((changes.next > from).then_some(changes))
     }
 
-    /// As [`Reader::pin`], also for a compacted revision. If the removal of its rows has begun, the pin is
-    /// at the first revision that is still whole.
+    /// Like [`Reader::pin`], but also accepts a compacted revision. If the compaction has already
+    /// begun to remove the rows of that revision, the first revision whose rows are all present is
+    /// pinned instead.
     pub fn pin_present(&self, revision: i64) -> RevisionPin {
         RevisionPin::present(Arc::clone(&self.state), revision)
     }
 
-    /// As [`Reader::bounded_changes`], for revisions that have left the feed and that a pin keeps, so they
-    /// may be compacted.
+    /// Like [`Reader::bounded_changes`], but for revisions that are no longer in the feed and that
+    /// the caller has pinned. Because of the pin, these revisions can be read even if they are
+    /// compacted.
     ///
     /// # Errors
-    /// `Compacted` if their rows may be gone; `Stopped` if this member is failing.
+    /// `Compacted` if the rows of the revisions may have been removed; `Stopped` if this member is
+    /// failing.
     pub fn pinned_changes(
         &self,
         from: i64,
@@ -133,8 +140,9 @@ impl Reader {
         Ok(Changes { batches, next, store_revision })
     }
 
-    /// As [`Reader::bounded_changes`], for ranges given as key and range end. Returns `None` if more than
-    /// `keys_max` keys have changed, or if only the disk has the changes of `from`.
+    /// Like [`Reader::bounded_changes`], but uses the index to find the changes in `ranges`, each
+    /// given as key and range end. Returns `None` if more than `keys_max` keys have changed, or if
+    /// the index lacks some of the changes since `from`, which must then be read from disk.
     ///
     /// # Errors
     /// As [`Reader::changes`].
@@ -205,8 +213,9 @@ impl Reader {
         Ok(events.into_iter().filter_map(|event| event.or_else(|| read.next())).collect())
     }
 
-    /// Finds the rows that keys had before revisions, without reading them. There is none before a
-    /// revision whose compaction has begun to remove rows.
+    /// For each pair of key and revision, finds the row that the key had just before that revision,
+    /// without reading the row. No row is found if a compaction at or after that revision has begun
+    /// to remove rows.
     pub fn previous_rows(&self, changes: &[(Bytes, i64)]) -> PreviousRows {
         let first = changes.iter().map(|(_, revision)| revision - 1).min().unwrap_or(i64::MAX);
         let pin = self.pin_present(first);
@@ -222,7 +231,8 @@ impl Reader {
     }
 }
 
-/// Sorts the changes, and keeps the whole revisions that fill one read. Returns the last of them if it is full.
+/// Sorts the changes by revision, and truncates them to the complete revisions that fit into one
+/// read. If a limit was reached, returns the last revision that the read covers.
 fn keep_first(changes: &mut Vec<Change>, max_bytes: usize) -> Option<i64> {
     changes.sort_unstable_by_key(|change| change.at);
     changes.dedup_by_key(|change| change.at);
@@ -239,7 +249,8 @@ fn keep_first(changes: &mut Vec<Change>, max_bytes: usize) -> Option<i64> {
 }
 
 impl PreviousRows {
-    /// The size of each row. Unit: bytes.
+    /// Returns the size of each previous row, or 0 for a change without a previous row.
+    /// Unit: bytes.
     #[must_use]
     pub fn sizes(&self) -> Vec<usize> {
         self.rows.iter().map(|row| row.as_ref().map_or(0, FoundRow::size)).collect()

@@ -1,7 +1,7 @@
-//! Compaction. It takes effect for readers at once; the rows are removed in the background. A
-//! separate thread walks the index in small steps, drops the revisions that are no longer retained,
-//! and passes their rows to the persister in slices, with pauses. A pin delays this while someone
-//! reads an old revision.
+//! Compaction. A compaction takes effect for readers at once, and its rows are removed in the
+//! background. A separate thread walks the index in small steps, drops the revisions that are no
+//! longer retained, and passes their rows to the persister in slices, with pauses. A pin delays the
+//! removal while a reader still uses an old revision.
 //!
 //! The walk is in key order, but the rows on disk are in revision order. They are sorted before
 //! they are split into slices. Without the sorting, each slice would touch nearly every leaf of the
@@ -20,13 +20,14 @@ use crate::base::types::{CompactionTicket, RevisionKey};
 
 /// Number of keys visited per acquisition of the index lock.
 const STEP: usize = 256;
-/// Most rows that are sorted together. Their revision keys take 24 MiB, but at most this part of the memory for
-/// keys, or that of the least number.
+/// Bounds for the number of rows that are sorted together. At the upper bound, their revision keys
+/// take 24 MiB. Within the bounds, the revision keys may take the memory limit for keys divided by
+/// `SORTED_PART`.
 const SORTED_ROWS: RangeInclusive<usize> = 1 << 16..=1 << 20;
 const SORTED_PART: usize = 16;
 
-/// Keeps the rows of one revision on disk until it is dropped, even if they are compacted in the
-/// meantime.
+/// A guard that keeps the rows of one revision on disk until the guard is dropped, even if the
+/// revision is compacted in the meantime.
 pub struct RevisionPin {
     state: Arc<State>,
     revision: i64,
@@ -42,7 +43,7 @@ impl RevisionPin {
         Self { revision: state.compaction.pin_present(revision), state }
     }
 
-    /// The revision that stays readable on disk.
+    /// Returns the pinned revision, whose rows stay on disk.
     pub fn revision(&self) -> i64 {
         self.revision
     }
@@ -54,24 +55,25 @@ impl Drop for RevisionPin {
     }
 }
 
-/// A ticket for the removal of all rows up to a compaction.
+/// Returns a ticket that finishes once the compaction at `revision` has removed all its rows.
 pub(crate) fn ticket(state: &State, revision: i64) -> CompactionTicket {
     CompactionTicket { revision, finished: state.persister().finished_compaction() }
 }
 
-/// How often a compaction checks whether a snapshot is loaded.
+/// While a snapshot is being loaded, a compaction checks at this interval whether the load has
+/// finished.
 const LOADING_PAUSE: Duration = Duration::from_millis(10);
 
 /// How fast a compaction runs. The defaults are etcd's; flags can change them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompactionThrottle {
-    /// Rows per slice.
+    /// Maximum number of rows that are passed to the persister for removal in one slice.
     pub(crate) batch_limit: usize,
     /// Pause after each slice.
     pub(crate) sleep: Duration,
 }
 
-/// Runs compactions until told to stop.
+/// Runs the scheduled compactions until the store shuts down.
 pub(crate) fn run(state: &State, throttle: CompactionThrottle) {
     while let Some((revision, epoch)) = state.compaction.next() {
         count(&state.counters.compactions, 1);
@@ -82,7 +84,8 @@ pub(crate) fn run(state: &State, throttle: CompactionThrottle) {
     }
 }
 
-/// Returns false if the thread has to stop before the end. Ends early if the state was replaced.
+/// Removes the rows that the compaction at `revision` does not retain. Returns early if a snapshot
+/// replaces the state. Returns false if the thread has to stop before the compaction is finished.
 fn compact(state: &State, revision: i64, epoch: u64, throttle: CompactionThrottle) -> bool {
     let start = Instant::now();
     let mut removed_rows = RemovedRows::new();
@@ -97,7 +100,8 @@ fn compact(state: &State, revision: i64, epoch: u64, throttle: CompactionThrottl
                 return true;
             }
             if state.is_loading() {
-                // The index is empty, and a new epoch follows.
+                // The index is empty while a snapshot is being loaded. The epoch changes when the
+                // load has finished.
                 drop(index);
                 if state.compaction.pause(LOADING_PAUSE) {
                     continue;
@@ -110,7 +114,7 @@ fn compact(state: &State, revision: i64, epoch: u64, throttle: CompactionThrottl
                 is_last = after.is_none();
             }
             state.times.index_compaction.add(step.elapsed());
-            // Belongs to this index, because the index lock is held.
+            // The index lock is held, so this persister belongs to the same state as the index.
             state.persister()
         };
         if is_last || removed_rows.len() >= sorted_rows {

@@ -1,6 +1,7 @@
-//! What the index keeps in memory for one key: the newest row and its revision. The value of a row can leave
-//! memory once a checkpoint has it; everything else stays. A deletion keeps the row that it replaces, so
-//! deleting all keys takes no more memory.
+//! The index entry of one key: its newest row and the revision of that row. The value can be
+//! evicted from memory (unloaded) once a checkpoint has written the row to disk. The other fields
+//! always stay in memory. A tombstone reuses the row that it replaces, so deleting all keys takes
+//! no additional memory.
 
 use kelson_api::mvccpb::KeyValue;
 
@@ -10,28 +11,30 @@ use crate::base::handle::Wait;
 use crate::base::row::{self, ParsedRow, SharedRow};
 use crate::base::types::RevisionKey;
 
-/// History slot of an entry that has no history.
+/// The slot number that means that an entry has no older revisions in a history slot.
 pub(super) const NO_HISTORY: u32 = 0;
-/// In place of a history slot: the row of this deletion is the only older revision, and the other bits are its
-/// sub-revision.
+/// Flag in the field `history` of a tombstone. If the flag is set, the row that the tombstone keeps
+/// is the only older revision of the key, and the other bits hold the sub-revision of that row
+/// instead of a slot number.
 const ROW_IS_HISTORY: u32 = 1 << 31;
 
-/// The entry is a deletion.
+/// Flag: the entry is a tombstone.
 const TOMBSTONE: u32 = 1;
-/// The row lacks its value.
+/// Flag: the row in memory does not contain its value.
 const UNLOADED: u32 = 2;
-/// The row has the address of the value that it lacks.
+/// Flag: the row contains the address of its value in a value file, instead of the value.
 const LOCATED: u32 = 4;
-/// Number of these flags.
+/// Number of low bits in `sub_and_flags` that hold flags.
 const FLAGS: u32 = 3;
 
 /// The newest revision of one key. It takes 24 bytes plus the row, which contains the key.
 #[derive(Clone, Debug)]
 pub(crate) struct IndexEntry {
-    /// Without its value if `UNLOADED` is set; see `row::without_value`.
+    /// The encoded row. The value is omitted if `UNLOADED` is set; see `row::without_value`.
     row: SharedRow,
     main: i64,
-    /// Number of the entry's history slot in the index, or see `ROW_IS_HISTORY`.
+    /// Number of the entry's history slot in the index. If `ROW_IS_HISTORY` is set, this field
+    /// holds a sub-revision instead.
     history: u32,
     sub_and_flags: u32,
 }
@@ -47,15 +50,16 @@ impl IndexEntry {
         Self { row, main: at.main, history: NO_HISTORY, sub_and_flags: sub << FLAGS | flags }
     }
 
-    /// An entry whose value is only on disk. `row` comes from `row::with_size`.
+    /// Creates an entry whose value is only on disk. `row` must come from `row::with_size`.
     pub(super) fn unloaded(row: SharedRow, at: RevisionKey, tombstone: bool) -> Self {
         let mut entry = Self::new(row, at, tombstone);
         entry.sub_and_flags |= UNLOADED;
         entry
     }
 
-    /// The deletion of this key. If `is_only` and [`Self::row_as_history`] finds the revision that it replaces,
-    /// the deletion needs no history slot.
+    /// Returns the tombstone that deletes this key at `at`. `is_only` means that the key has no
+    /// older revisions. In that case the tombstone usually needs no history slot, because
+    /// [`Self::row_as_history`] can derive the deleted revision from the row.
     pub(super) fn deleted(&self, at: RevisionKey, is_only: bool, scratch: &mut Vec<u8>) -> Self {
         let mut kept = self.clone();
         if kept.is_loaded() {
@@ -69,7 +73,8 @@ impl IndexEntry {
         entry
     }
 
-    /// The position and the size of the row, if it is the only older revision of a deleted key.
+    /// If this entry is a tombstone whose row is the only older revision of the key, returns the
+    /// revision key and the size of that row.
     pub(super) fn row_as_history(&self) -> Option<(RevisionKey, u32)> {
         (self.history & ROW_IS_HISTORY != 0).then(|| {
             let sub = i64::from(self.history & !ROW_IS_HISTORY);
@@ -90,13 +95,13 @@ impl IndexEntry {
         row::leading_key(&self.row)
     }
 
-    /// The fields of the row. Unless it is loaded, the value is missing here.
+    /// Parses the fields of the row. The value is empty unless the entry is loaded.
     pub(crate) fn fields(&self) -> ParsedRow {
         let row = if self.is_loaded() { &self.row } else { row::split_size(&self.row).0 };
         row::parse(row).expect("a row is checked before it enters the index")
     }
 
-    /// The `KeyValue` of the row. Unless it is loaded, the value is missing here.
+    /// Returns the row as a `KeyValue`. The value is empty unless the entry is loaded.
     pub(crate) fn key_value(&self) -> KeyValue {
         row::parsed_key_value(&self.row, self.fields())
     }
@@ -122,17 +127,19 @@ impl IndexEntry {
         self.sub_and_flags & UNLOADED == 0
     }
 
-    /// Whether only the persister can find the value.
+    /// Whether the entry holds neither the value nor its address, so that the value must be read
+    /// through the persister.
     pub(crate) fn is_only_on_disk(&self) -> bool {
         self.sub_and_flags & (UNLOADED | LOCATED) == UNLOADED
     }
 
-    /// Whether [`Self::in_memory`] would have the value now.
+    /// Whether [`Self::in_memory`] could return the value now without reading the disk.
     pub(crate) fn is_in_memory(&self) -> bool {
         self.is_loaded() || self.row.address().is_some_and(Address::is_cached)
     }
 
-    /// The `KeyValue` with its value, if the heap or the page cache has that.
+    /// Returns the `KeyValue` including its value, if the value is on the heap or in the page
+    /// cache.
     pub(crate) fn in_memory(&self, wait: Wait) -> Option<KeyValue> {
         if self.is_loaded() {
             return Some(self.key_value());
@@ -159,39 +166,43 @@ impl IndexEntry {
         entry_memory(self.row.len()) + self.address_bytes() as i64
     }
 
-    /// The part of that which never leaves. Unit: bytes.
+    /// The part of [`Self::memory`] that cannot be freed by evicting the value. Unit: bytes.
     pub(super) fn lasting_memory(&self) -> i64 {
         put_memory(self.key(), self.row_size() as usize)
     }
 
-    /// The memory that the value or its address would free, if any.
+    /// Returns the number of bytes that evicting the value or its address would free, or `None` if
+    /// that would free nothing.
     pub(super) fn unloadable_bytes(&self) -> Option<usize> {
-        // Deletions and unloaded rows are recognized without reading the row, which would be a cache
-        // miss.
+        // Tombstones and unloaded rows are recognized without reading the row, which would be a CPU
+        // cache miss.
         if !self.is_live() || self.is_only_on_disk() {
             return None;
         }
         if !self.is_loaded() {
             return Some(ADDRESS_BYTES);
         }
-        // The size of the row takes about the place of the value's tag and length.
+        // An unloaded row stores its original size, which takes about as much space as the tag and
+        // length of the value did.
         let without = self.row.len() - self.fields().value.len() + size_of::<u16>();
         usize::try_from(self.memory() - entry_memory(without)).ok().filter(|freed| *freed > 0)
     }
 
-    /// What the whole row would add to the memory. Unit: bytes.
+    /// The additional memory that the entry would use if its value were loaded. Unit: bytes.
     pub(super) fn unloaded_bytes(&self) -> i64 {
         let is_whole = self.is_loaded() || !self.is_live();
         if is_whole { 0 } else { entry_memory(self.size() as usize) - self.memory() }
     }
 
-    /// The same with an address in place of its value. A checkpoint must have the row.
+    /// Returns a copy of this entry that holds the address of the value instead of the value. A
+    /// checkpoint must already have written the row.
     pub(super) fn located(&self, address: Address, scratch: &mut Vec<u8>) -> Self {
         let row = self.without_value(scratch).with_address(address);
         Self { row, sub_and_flags: self.sub_and_flags | UNLOADED | LOCATED, ..*self }
     }
 
-    /// Takes the value out of memory, if that is worth it. A checkpoint must have the row.
+    /// Evicts the value or its address from memory, if that frees any memory. A checkpoint must
+    /// already have written the row.
     pub(super) fn unload(&mut self, scratch: &mut Vec<u8>) {
         if self.unloadable_bytes().is_some() {
             self.row = self.without_value(scratch);

@@ -1,5 +1,6 @@
-//! Reads a revision that is too large for memory in batches. The index knows the length of each batch
-//! beforehand, which a gRPC message needs.
+//! Reads the events of a revision in batches, for revisions that are too large to hold in memory.
+//! The length of each batch is computed from the index before the batch is read, because a gRPC
+//! message starts with its length.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,39 +21,42 @@ use super::view::next_revision_key;
 use super::walk::{FoundRow, resolve_all, walk_changes};
 use crate::base::types::{Fatal, FeedEvent, RevisionKey};
 
-/// A batch ends with the event that makes it this long. Unit: bytes.
+/// A batch ends with the first event that brings it to at least this length. Unit: bytes.
 const BATCH_BYTES: usize = 48 << 10;
-/// Most rows in one read of the disk.
+/// Maximum number of rows in one read from disk.
 const SCAN_ROWS: usize = 1000;
 
-/// What one watcher wants of a revision.
+/// Selects the events of a revision that one watcher receives.
 #[derive(Clone, Debug)]
 pub struct EventSelection {
     /// Key and range end, as in a request.
     pub range: (Bytes, Bytes),
-    /// The kinds that pass its filters.
+    /// The event types that pass the watcher's filters.
     pub kinds: Vec<EventType>,
     /// Whether events have their previous key-value pairs.
     pub prev_kv: bool,
 }
 
-/// Consecutive events that are not read yet.
+/// A batch of consecutive events that have not been read yet.
 pub struct EventBatch {
-    /// What they add to the length of a watch response. Unit: bytes.
+    /// The number of bytes that the events add to an encoded watch response.
     pub encoded_len: usize,
-    /// Reads them. May block.
+    /// Reads the events of the batch. May block.
     pub read: Box<dyn FnOnce() -> Result<Vec<Event>, Error> + Send>,
 }
 
-/// A revision whose events no compaction removes while this or one of its batches exists.
+/// A revision whose events are protected from compaction as long as this value or one of its
+/// batches exists.
 pub struct PinnedEvents {
     reader: Reader,
-    /// At the revision before, unless that is compacted.
+    /// Pins the preceding revision, which holds the previous values. If the preceding revision is
+    /// compacted, this pins `revision` itself.
     pin: RevisionPin,
     revision: i64,
 }
 
-/// Each operation changes its keys in key order, so a walk over the index finds few runs.
+/// Events with consecutive sub-revisions whose keys are in ascending order. Each operation changes
+/// its keys in key order, so a walk over the index finds only a few runs.
 struct Run {
     first: IndexEntry,
     last: IndexEntry,
@@ -61,7 +65,7 @@ struct Run {
 }
 
 impl Reader {
-    /// Keeps the events of an applied revision readable.
+    /// Pins an applied revision, so that its events stay readable.
     ///
     /// # Errors
     /// `Compacted`.
@@ -70,10 +74,11 @@ impl Reader {
         Ok(Arc::new(PinnedEvents { reader: self.clone(), pin, revision }))
     }
 
-    /// As [`Reader::pin_events`], also for a compacted revision that another pin has kept.
+    /// Like [`Reader::pin_events`], but also accepts a compacted revision whose rows another pin
+    /// has kept on disk.
     ///
     /// # Errors
-    /// `Compacted` if its rows may be gone.
+    /// `Compacted` if the rows of the revision may have been removed.
     pub fn pin_present_events(&self, revision: i64) -> Result<Arc<PinnedEvents>, Error> {
         let pin = self.pin_present(revision - 1);
         if pin.revision() > revision {
@@ -84,12 +89,13 @@ impl Reader {
 }
 
 impl PinnedEvents {
-    /// The selected events in their order. Reads no values, unless the revision before is compacted.
+    /// Splits the selected events into batches, in event order. This reads no values, unless the
+    /// preceding revision is compacted.
     ///
     /// # Errors
     /// `Compacted` if a snapshot has replaced the state.
     pub fn batches(self: &Arc<Self>, wanted: &EventSelection) -> Result<Vec<EventBatch>, Error> {
-        // A compaction at this revision takes the deleted keys out of the index.
+        // A compaction at this revision removes the keys that the revision deleted from the index.
         let may_lack = self.pin.revision() == self.revision;
         if may_lack || !self.reader.state.loaded_index().has_changes_from(self.revision) {
             return self.stored_batches(wanted);
@@ -122,7 +128,8 @@ impl PinnedEvents {
         Ok(runs.into_iter().map(batch).collect())
     }
 
-    /// As [`Self::batches`], from the disk. The events have no previous values.
+    /// Like [`Self::batches`], but scans the rows on disk instead of the index. The events have no
+    /// previous values.
     fn stored_batches(self: &Arc<Self>, wanted: &EventSelection) -> Result<Vec<EventBatch>, Error> {
         let mut runs = Vec::<(Range<i64>, usize)>::new();
         self.scan(0..i64::MAX, wanted, |sub, event| {
@@ -228,7 +235,8 @@ impl PinnedEvents {
     }
 }
 
-/// The length of a field with so many bytes. Each field number takes one byte.
+/// Returns the encoded length of a protobuf field with a payload of `len` bytes. All field numbers
+/// here fit into a one-byte tag.
 fn field_len(len: usize) -> usize {
     1 + length_delimiter_len(len) + len
 }

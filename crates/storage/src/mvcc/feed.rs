@@ -18,16 +18,18 @@ use crate::base::types::{FeedEvent, RecentRevisions, RevisionEvents, RevisionKey
 /// Largest number of revisions in the ring. A watcher that falls further back reads history from
 /// disk.
 const REVISIONS_MAX: usize = 10_000;
-/// Most staged changes whose list is used again.
+/// The buffer of staged changes is reused for the next revision if it holds at most this many
+/// changes.
 const STAGED_KEPT: usize = 128;
-/// Most remembered revisions that were too large for the ring. A reader finds an older one by its size.
+/// Maximum length of the list of revisions that were too large for the ring. A reader recognizes an
+/// older oversized revision by its size when it reads the disk.
 const OVERFLOWED_MAX: usize = 1024;
 
 /// The recent revisions of the store.
 pub struct Feed {
     ring: RwLock<Ring>,
     revision: AtomicI64,
-    /// See [`Feed::keep_after`].
+    /// The last revision that the feed's consumer has read. See [`Feed::keep_after`].
     kept_after: AtomicI64,
     revision_sender: watch::Sender<i64>,
 }
@@ -40,13 +42,16 @@ struct Ring {
     bytes_max: usize,
     /// Newest revision in the ring; if the ring is empty, the store revision.
     last: i64,
-    /// The persister has all revisions up to here. Later ones must stay in the ring.
+    /// The persister has received all revisions up to this one. Later revisions must stay in the
+    /// ring.
     handed_over: i64,
-    /// The largest revision since the follower of the feed last had all. Unit: bytes.
+    /// Size of the largest revision that was published since the feed's consumer last caught up.
+    /// See [`Feed::keep_after`]. Unit: bytes.
     largest_unread: usize,
     /// Changes of the revision that is being applied, `last + 1`.
     staged: Vec<FeedEvent>,
-    /// That revision is too large for the ring, so `staged` is empty.
+    /// True if the revision that is being applied is too large for the ring. `staged` is then
+    /// empty.
     has_overflowed: bool,
     /// The last revisions that were too large for the ring, ascending.
     overflowed: VecDeque<i64>,
@@ -111,12 +116,12 @@ impl Feed {
         }
     }
 
-    /// Receives the store revision each time it changes.
+    /// Returns a watch channel that receives the store revision each time it changes.
     pub fn revision(&self) -> watch::Receiver<i64> {
         self.revision_sender.subscribe()
     }
 
-    /// Every revision after `after`, if all of them are still in the ring.
+    /// Returns all revisions after `after`, or `TooOld` if some of them are no longer in the ring.
     pub fn recent(&self, after: i64) -> RecentRevisions {
         let ring = self.ring.read();
         let Ok(known) = usize::try_from(after.saturating_add(1).saturating_sub(ring.first()))
@@ -126,23 +131,27 @@ impl Feed {
         RecentRevisions::Batches(ring.batches.iter().skip(known).cloned().collect())
     }
 
-    /// Says how far the follower of the feed has read. The largest of the later revisions does not count
-    /// against the ring's limit, so one huge revision cannot push out what it has not seen.
+    /// Records that the feed's consumer, which dispatches events to watchers, has read all
+    /// revisions up to `revision`. The largest unread revision does not count against the ring's
+    /// memory limit, so one huge revision cannot evict revisions that the consumer has not read
+    /// yet.
     pub fn keep_after(&self, revision: i64) {
         self.kept_after.store(revision, Ordering::Relaxed);
     }
 
-    /// False while [`Feed::keep_after`] says `i64::MAX`.
+    /// Whether the feed has a consumer. This is false until [`Feed::keep_after`] is called, and
+    /// again after a call with `i64::MAX`.
     pub fn is_followed(&self) -> bool {
         self.kept_after.load(Ordering::Relaxed) != i64::MAX
     }
 
-    /// Whether the ring has all revisions from this one on.
+    /// Whether the ring contains `revision` and all later revisions.
     pub fn reaches(&self, revision: i64) -> bool {
         self.first() <= revision
     }
 
-    /// The first revision from `from` on that is known to have been too large for the ring.
+    /// Returns the first revision at or after `from` that is recorded as having been too large for
+    /// the ring.
     pub fn next_overflowed(&self, from: i64) -> Option<i64> {
         let overflowed = &self.ring.read().overflowed;
         overflowed.get(overflowed.partition_point(|revision| *revision < from)).copied()
@@ -153,13 +162,14 @@ impl Feed {
         self.revision.load(Ordering::Acquire)
     }
 
-    /// First revision in the ring. The persister has all older ones.
+    /// Returns the first revision in the ring. The persister has received all older revisions.
     pub(crate) fn first(&self) -> i64 {
         self.ring.read().first()
     }
 
-    /// Up to `max_revisions` revisions starting at `from`, or fewer once they reach `max_bytes`;
-    /// at least one if there is any. `None` if `from` is older than the ring.
+    /// Returns up to `max_revisions` revisions starting at `from`, or fewer once their size reaches
+    /// `max_bytes`. At least one revision is returned if there is any. Returns `None` if `from` is
+    /// older than the ring.
     pub(crate) fn slice(
         &self,
         from: i64,
@@ -196,16 +206,17 @@ impl Feed {
         ring.staged.push(event);
     }
 
-    /// Gives up the staged revision, whose readers then go to the persister. That must have all earlier
-    /// rows now, and the rows of this revision before it is published.
+    /// Discards the staged changes, because their revision is too large for the ring. Readers get
+    /// that revision from the persister instead. The persister must already have all earlier rows,
+    /// and must receive the rows of this revision before the revision is published.
     pub(crate) fn overflow(&self) {
         let mut ring = self.ring.write();
         ring.staged = Vec::new();
         ring.has_overflowed = true;
     }
 
-    /// Publishes the staged changes as the next revision. They are in the ring before readers can
-    /// see the new revision number. Watchers learn of it by `announce`.
+    /// Publishes the staged changes as the next revision. The changes are in the ring before
+    /// readers can see the new revision number. Watchers are not woken until `announce` is called.
     pub(crate) fn publish(&self) -> i64 {
         let mut ring = self.ring.write();
         let revision = ring.last + 1;
@@ -222,8 +233,8 @@ impl Feed {
             self.revision.store(revision, Ordering::Release);
             return revision;
         }
-        // Collected into a list of exact size, since the ring holds thousands of them. A copy of a long one
-        // would double its memory.
+        // The events are copied into a vector of exact size, since the ring holds thousands of
+        // these vectors. A long vector is moved instead, because a copy would double its memory.
         #[expect(
             clippy::drain_collect,
             reason = "a short list keeps its memory for the next revision"
@@ -259,7 +270,8 @@ impl Feed {
         self.ring.write().handed_over = revision;
     }
 
-    /// Starts again from `revision`, after the whole state was replaced.
+    /// Empties the ring and continues from `revision`, after the whole state was replaced or the
+    /// revision was raised.
     pub(crate) fn restart(&self, revision: i64) {
         let mut ring = self.ring.write();
         ring.batches.clear();
@@ -279,13 +291,14 @@ impl Feed {
         ring.events(successor.main)?.get(position)?.prev_kv.clone()
     }
 
-    /// The change at a position, if it is still in the ring.
+    /// Returns the event with this revision key, if it is still in the ring.
     pub(super) fn event(&self, at: RevisionKey) -> Option<FeedEvent> {
         self.ring.read().events(at.main)?.get(usize::try_from(at.sub).ok()?).cloned()
     }
 
-    /// Keys created minus keys deleted in `span` after `revision`. Staged changes count too, unless
-    /// `revision` is the staged revision itself. `None` if the ring does not go back that far.
+    /// Returns the number of keys created minus the number of keys deleted in `span` after
+    /// `revision`. Staged changes count too, unless `revision` is the staged revision itself.
+    /// Returns `None` if the ring does not go back that far.
     pub(crate) fn keys_added_since(&self, revision: i64, span: &KeySpan) -> Option<i64> {
         let ring = self.ring.read();
         if ring.has_overflowed && revision <= ring.last {
@@ -306,7 +319,7 @@ impl Feed {
     }
 }
 
-/// The `kv` of a delete event.
+/// Builds the `kv` field of a delete event.
 pub(crate) fn deletion(key: Bytes, revision: i64) -> KeyValue {
     KeyValue { key, mod_revision: revision, ..KeyValue::default() }
 }
@@ -346,7 +359,8 @@ mod tests {
         );
     }
 
-    /// A compaction could otherwise cancel all live watchers.
+    /// If a huge revision evicted unread revisions from the ring, a compaction could cancel all
+    /// live watchers.
     #[test]
     fn a_huge_revision_stays_until_it_is_read_but_a_backlog_does_not() {
         let feed = Feed::new(1, 10_000);

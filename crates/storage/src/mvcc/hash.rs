@@ -16,11 +16,12 @@ use crate::mvcc::index::Visible;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::view::{StateView, ViewRows};
 
-/// Each hash of the key space begins with this name of the bucket in which etcd keeps the rows.
+/// Name of the bucket in which etcd keeps the rows. Each hash of the key space begins with this
+/// name.
 const KEY_BUCKET: &str = "key";
 /// Longest wait until the persister has received the rows of a visible revision.
 const HAND_OVER_MAX: Duration = Duration::from_secs(5);
-/// Polling interval of that wait.
+/// Polling interval while waiting for the persister to receive the rows of a revision.
 const HAND_OVER_POLL: Duration = Duration::from_millis(1);
 
 /// Hash of the key space at a revision.
@@ -30,13 +31,13 @@ pub struct HashKv {
     pub hash: u32,
     /// The hashed revision.
     pub hash_revision: i64,
-    /// The compaction revision at that time; -1 = never compacted. Only hashes with equal
-    /// compaction revisions can be compared.
+    /// The compaction revision at the time of hashing, or -1 if the store was never compacted. Only
+    /// hashes with equal compaction revisions can be compared.
     pub compact_revision: i64,
 }
 
 impl Reader {
-    /// Hashes the key space at `revision`; 0 = the newest. Blocking.
+    /// Hashes the key space at `revision`, or at the newest revision if `revision` is 0. Blocking.
     ///
     /// # Errors
     /// `Compacted` below the compaction revision, `FutureRevision` above the newest; `Stopped` if
@@ -45,7 +46,8 @@ impl Reader {
         self.hash_kv_with(revision, None)
     }
 
-    /// As [`Reader::hash_kv`], with the row that only the members that run etcd have, see `marker`.
+    /// Like [`Reader::hash_kv`], but includes the marker row of a revision bump, which only the
+    /// members that run etcd store. See the module `marker`.
     ///
     /// # Errors
     /// As [`Reader::hash_kv`].
@@ -105,12 +107,13 @@ impl Reader {
         Ok(hashing.result())
     }
 
-    /// Gives `read` a view of everything applied so far, and returns its result with the hash of the view's key
-    /// space. `read` passes each row to its second argument once, in order. It is called again if the state was
-    /// replaced meanwhile. Blocking.
+    /// Calls `read` with a view of everything applied so far, and returns the result of `read`
+    /// together with the hash of the view's key space. `read` must pass each row of the view to its
+    /// second argument once, in order. If a snapshot replaces the state in the meantime, `read` is
+    /// called again. Blocking.
     ///
     /// # Errors
-    /// An error of `read`, or the store was shut down.
+    /// `read` has failed, or the store was shut down.
     pub fn read_hashed<T>(
         &self,
         mut read: impl FnMut(StateView, &mut dyn FnMut(&[MeasuredRow])) -> io::Result<T>,
@@ -122,7 +125,8 @@ impl Reader {
             let compacted = view.tables.compacted().unwrap_or(-1);
             let mut hashing = KeySpaceHash::begin(self, view.revision, compacted);
             let result = read(view, &mut |rows| hashing.add(rows))?;
-            // See `hash_kv`.
+            // As in `hash_kv`, the result is only valid if the state was not replaced during the
+            // read.
             let _index = self.state.loaded_index();
             if Arc::ptr_eq(&persister, &self.state.persister()) {
                 return Ok((result, hashing.result()));
@@ -131,7 +135,7 @@ impl Reader {
     }
 }
 
-/// The hash of the key space while rows are added to it.
+/// An incremental hash of the key space, to which rows are added in order.
 struct KeySpaceHash<'a> {
     reader: &'a Reader,
     result: HashKv,
@@ -139,7 +143,7 @@ struct KeySpaceHash<'a> {
 }
 
 impl<'a> KeySpaceHash<'a> {
-    /// The caller has pinned the revision.
+    /// Starts a hash of the key space at `revision`. The caller must have pinned that revision.
     fn begin(reader: &'a Reader, revision: i64, compacted: i64) -> Self {
         let index = reader.state.loaded_index();
         let has_keys = index.iter().any(|entry| index.visible(entry, revision) != Visible::Absent);
@@ -165,9 +169,9 @@ impl<'a> KeySpaceHash<'a> {
     }
 }
 
-/// Whether the hash of the key space includes a row, by etcd's rules. `is_kept` tells whether a
-/// compaction at the hashed revision would keep the row. It is only called for rows up to the last
-/// compaction, which etcd may not have removed yet.
+/// Whether the hash of the key space includes a row, by etcd's rules. `is_kept` returns whether a
+/// compaction at the hashed revision would keep the row. `is_kept` is only called for rows up to
+/// the last compaction, which etcd may not have removed yet.
 pub fn is_hashed(
     key: RevisionKey,
     tombstone: bool,

@@ -1,25 +1,28 @@
-//! What backups of changes read: the rows of recent revisions as they are on disk, and the journal
-//! of leases, users and roles.
+//! The reads that incremental backups need: the rows of recent revisions as they are stored on
+//! disk, and the journal of changes to leases, users and roles.
 
 use super::journal::TableChange;
 use super::reader::Reader;
 use super::view::next_revision_key;
 use crate::base::types::{Fatal, Position, RevisionKey, Row};
 
-/// Limits of what is read from disk in one step.
+/// Limits on the rows and bytes that are read from disk in one step.
 const SCAN_ROWS: usize = 1000;
 const SCAN_BYTES: usize = 1 << 20;
 
 impl Reader {
-    /// The newest revision that [`Self::rows_after`] has. This member has acknowledged no later one.
+    /// Returns the newest revision that [`Self::rows_after`] can return. This member has not
+    /// acknowledged any later revision.
     pub(crate) fn complete_revision(&self) -> i64 {
-        // A revision may be visible before the persister has it, and the other way round.
+        // A revision may become visible before the persister has received it, or the other way
+        // round.
         self.state.persister().newest_revision().min(self.revision())
     }
 
-    /// The rows of the revisions after `after`, and the last of these revisions. Revisions are
-    /// complete; there are so many that the rows have about `bytes_max` bytes. While the caller
-    /// holds a pin at `after` or before, no row is missing. Blocking.
+    /// Returns the rows of the revisions after `after`, and the last revision that the result
+    /// covers. Only complete revisions are returned, and the result ends once its rows have about
+    /// `bytes_max` bytes. No row is missing as long as the caller holds a pin at or before `after`.
+    /// Blocking.
     ///
     /// # Errors
     /// The store was shut down.
@@ -50,25 +53,26 @@ impl Reader {
         }
     }
 
-    /// The position after the last entry. [`Self::rows_after`] has all its rows.
+    /// Returns the position after the last applied log entry. [`Self::rows_after`] can return all
+    /// rows up to this position.
     pub fn position(&self) -> Position {
         self.state.journal.lock().end
     }
 
-    /// The first position of the journal: that of the state when it was loaded, or a later one once the
-    /// journal is full.
+    /// Returns the oldest position that the journal covers. This is the position at which the state
+    /// was loaded, or a later position once the journal is full and drops its oldest changes.
     pub fn journal_start(&self) -> Position {
         self.state.journal.lock().start
     }
 
-    /// How leases, users and roles have changed after one position and until another. `None` if one of them
-    /// lies outside the journal.
+    /// Returns the changes of leases, users and roles after the position `after`, up to and
+    /// including `last`. Returns `None` if the journal does not cover both positions.
     pub fn table_changes(&self, after: Position, last: Position) -> Option<Vec<TableChange>> {
         self.state.journal.lock().between(after, last)
     }
 
-    /// A digest of leases, users and roles at a position, the same on each member. `None` if that lies
-    /// outside the journal.
+    /// Returns a digest of the leases, users and roles at a position. The digest is the same on
+    /// every member. Returns `None` if the journal does not cover the position.
     pub fn tables_digest(&self, at: Position) -> Option<u64> {
         self.state.journal.lock().digest(at)
     }

@@ -1,7 +1,7 @@
-//! The key index: for every key with a retained revision, its newest row in memory and the revision
-//! keys of its older rows. The index does not access the disk. An old value leaves memory as soon
-//! as the key is overwritten, unless the feed still holds it. The newest values stay as long as
-//! there is memory for them.
+//! The key index. For every key with a retained revision, the index holds the newest row and the
+//! revision keys of the older rows. The index does not access the disk. An old value is freed as
+//! soon as the key is overwritten, unless the feed still holds it. The newest values stay in memory
+//! as long as the memory limit allows.
 //!
 //! Each key is stored once, as part of its row. `blocks` defines how entries are laid out in
 //! memory.
@@ -19,17 +19,19 @@ use super::usage::Usage;
 use crate::base::row;
 use crate::base::types::{RevisionKey, Row};
 
-/// Memory of a superseded revision. Lists of them have unused space. Unit: bytes.
+/// Memory of a superseded revision, including its share of the unused capacity of its list.
+/// Unit: bytes.
 const OLD_REVISION_BYTES: i64 = 24;
-/// Memory of such a list itself.
+/// Memory of a list of superseded revisions, without its elements. Unit: bytes.
 const HISTORY_BYTES: i64 = 24;
-/// Memory of a deletion whose key has left the index, with the unused space of its list. Unit: bytes.
+/// Memory of a tombstone whose key has been removed from the index, including its share of the
+/// unused capacity of its list. Unit: bytes.
 const LONE_DELETION_BYTES: i64 = 16;
-/// Number of entries that are looked at to find out how old the values are.
+/// Number of entries that are sampled to estimate the age distribution of the loaded values.
 const SAMPLES: usize = 4096;
 
-/// A superseded revision that is not compacted yet. It takes 16 bytes, because busy keys have
-/// thousands of them.
+/// A superseded revision that is not compacted yet. It is packed into 16 bytes, because frequently
+/// written keys have thousands of superseded revisions.
 #[derive(Clone, Copy, Debug)]
 struct OldRevision {
     main: i64,
@@ -43,7 +45,8 @@ impl OldRevision {
         Self { main: entry.main(), sub: entry.sub(), size_and_tombstone: size }
     }
 
-    /// See [`IndexEntry::row_as_history`].
+    /// Returns the deleted revision that a tombstone stores in its own row. See
+    /// [`IndexEntry::row_as_history`].
     fn in_row_of(entry: &IndexEntry) -> Option<Self> {
         let (at, size) = entry.row_as_history()?;
         Some(Self { main: at.main, sub: at.sub as u32, size_and_tombstone: size << 1 })
@@ -62,50 +65,54 @@ impl OldRevision {
     }
 }
 
-/// Size of a retained revision beyond its row: the revision key and the checksum. Unit: bytes.
+/// Storage overhead of a retained revision in addition to its row: the revision key and the
+/// checksum. Unit: bytes.
 const ROW_OVERHEAD: i64 = 21;
 
 fn cost(size: u32) -> i64 {
     i64::from(size) + ROW_OVERHEAD
 }
 
-/// Memory of so many superseded revisions of one key. Unit: bytes.
+/// Returns the memory of one key's history with this number of superseded revisions. Unit: bytes.
 pub fn history_memory(revisions: usize) -> i64 {
     if revisions == 0 { 0 } else { HISTORY_BYTES + OLD_REVISION_BYTES * revisions as i64 }
 }
 
-/// What a reader at a certain revision finds for a key.
+/// The row of a key that is visible to a read at a given revision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Visible {
     /// The key does not exist at that revision.
     Absent,
-    /// The newest row.
+    /// The read sees the newest row of the key.
     Newest,
-    /// An older row: its revision key, that of the change that replaced it, its size, and the number
-    /// of later rows.
+    /// The read sees an older row. `at` is the revision key of that row and `size` is its size.
+    /// `successor` is the revision key of the change that replaced the row, and `later` is the
+    /// number of later rows of the key.
     Older { at: RevisionKey, successor: RevisionKey, size: u32, later: u32 },
 }
 
-/// Position of a key, or as an error the position where it belongs.
+/// The result of a search: `Ok` with the position of an existing key, or `Err` with the position at
+/// which the key would be inserted.
 pub(crate) type Lookup = Result<Position, Position>;
 
-/// Rows that a compaction removes: revision key, and whether the row is a deletion.
+/// The rows that a compaction removes, each as its revision key and whether the row is a tombstone.
 pub(crate) type RemovedRows = Vec<(RevisionKey, bool)>;
 
 /// All keys that have a retained revision.
 #[derive(Default)]
 pub(crate) struct Index {
     entries: Blocks,
-    /// Superseded revisions by `IndexEntry::slot`, oldest first.
+    /// The superseded revisions of each key, oldest first, indexed by `IndexEntry::slot`.
     histories: Slots<Vec<OldRevision>>,
-    /// The sub-revisions and sizes of deletions whose earlier rows are compacted, by revision. etcd keeps those
-    /// at the compaction's own revision until the next one, but their keys must free their memory now: under
-    /// NOSPACE there may be no later revision to compact.
+    /// The tombstones whose earlier rows have been compacted, as pairs of sub-revision and size,
+    /// grouped by revision. etcd keeps the tombstones at the compaction revision until the next
+    /// compaction. Their keys are nevertheless removed from the index at once to free the memory,
+    /// because under a NOSPACE alarm there may be no later revision to compact.
     lone_deletions: BTreeMap<i64, Vec<(u32, u32)>>,
     scratch: Vec<u8>,
     in_use: i64,
     memory: i64,
-    /// What the values that are not loaded would add to `memory`.
+    /// The number of bytes by which `memory` would grow if all evicted values were loaded.
     unloaded: i64,
     costs: KeyCosts,
     usage: Usage,
@@ -114,7 +121,8 @@ pub(crate) struct Index {
 }
 
 impl Index {
-    /// Moves all keys out, and leaves their number and size behind for those who only report them.
+    /// Moves all keys into the returned index. This index keeps only the key count and the size
+    /// statistics, so that status reports and metrics stay correct.
     pub(crate) fn take_keys(&mut self) -> Self {
         let usage = self.usage.clone();
         let figures = Self { in_use: self.in_use, taken: self.live(), usage, ..Self::default() };
@@ -129,17 +137,19 @@ impl Index {
         self.entries.live() + self.taken
     }
 
-    /// Bytes of all retained revisions.
+    /// Total size of all retained revisions. Unit: bytes.
     pub(crate) fn in_use(&self) -> i64 {
         self.in_use
     }
 
-    /// Memory of keys, revisions, loaded values and the addresses of others. Unit: bytes.
+    /// Memory of the keys, their revisions, the loaded values, and the addresses of evicted values.
+    /// Unit: bytes.
     pub(crate) fn memory(&self) -> i64 {
         self.memory
     }
 
-    /// What the newest values would add to the memory if all were loaded. Unit: bytes.
+    /// The additional memory that the index would use if the newest values of all keys were loaded.
+    /// Unit: bytes.
     pub(crate) fn unloaded(&self) -> i64 {
         self.unloaded
     }
@@ -152,26 +162,29 @@ impl Index {
         &self.usage
     }
 
-    /// Whether the entries have all changes from this revision on. Otherwise only the disk has.
+    /// Whether the index entries contain all changes at this revision and later. If not, some of
+    /// the tombstones can only be read from disk.
     pub(super) fn has_changes_from(&self, revision: i64) -> bool {
         self.lone_deletions.last_key_value().is_none_or(|(last, _)| *last < revision)
     }
 
-    /// Returns the entry of a key, and where `record_at` puts its next revision.
+    /// Returns the entry of a key, if any, and the position that `record_at` needs to record the
+    /// next revision of the key.
     pub(crate) fn find(&self, key: &[u8]) -> (Option<&IndexEntry>, Lookup) {
         let lookup = self.entries.find(key);
         (lookup.ok().map(|position| self.entries.entry_at(position)), lookup)
     }
 
-    /// Records the newest revision of a key at the position that `find` has returned for it. The index
-    /// must not have changed since then. The previous revision becomes history.
+    /// Records the newest revision of a key at the position that `find` has returned for it. The
+    /// index must not have changed since then. The previous revision becomes history.
     pub(crate) fn record_at(&mut self, lookup: Lookup, key: &[u8], entry: IndexEntry) {
         let row_size = entry.size();
         self.put(lookup, key, entry, row_size);
     }
 
-    /// Records the newest revision of a key. `row_size` is that of its row. So the row of a new key
-    /// is not read, which would likely be a cache miss.
+    /// Records the newest revision of a key. The caller passes the size of the row as `row_size`,
+    /// so that the row of a new key does not have to be read, which would likely be a CPU cache
+    /// miss.
     pub(crate) fn record(&mut self, key: &[u8], entry: IndexEntry, row_size: u32) {
         let lookup = self.entries.find(key);
         self.put(lookup, key, entry, row_size);
@@ -213,7 +226,8 @@ impl Index {
             let history = &mut self.histories[slot];
             let memory_before = history_memory(history.len());
             for old in OldRevision::in_row_of(previous).into_iter().chain([old]) {
-                // A list would begin with room for four and double, but most keys have one old revision.
+                // By default a `Vec` starts with a capacity of four and then doubles, but most keys
+                // have only one old revision.
                 if history.len() == history.capacity() {
                     history.reserve_exact((history.len() / 2).max(1));
                 }
@@ -238,8 +252,8 @@ impl Index {
         span.bounds(None).map_or(0, |bounds| self.entries.count(bounds))
     }
 
-    /// Number of keys, deleted ones included, that a walk over a span passes before it finds more
-    /// than `live` live ones. Counts at most `most`.
+    /// Counts the keys, including deleted keys, that a walk over the span visits before it finds
+    /// more than `live` live keys. Stops counting at `most`.
     pub(crate) fn count_before(&self, span: &KeySpan, live: usize, most: usize) -> usize {
         span.bounds(None).map_or(0, |bounds| self.entries.count_before(bounds, live, most))
     }
@@ -252,7 +266,8 @@ impl Index {
         self.entries.range(bounds)
     }
 
-    /// As [`Self::range`], but entries that have not changed from revision `from` on may be left out.
+    /// Like [`Self::range`], but may skip entries that have not changed at revision `from` or
+    /// later.
     pub(super) fn range_since(
         &self,
         bounds: Bounds<'_>,
@@ -265,7 +280,8 @@ impl Index {
         self.entries.count(bounds)
     }
 
-    /// The rows of a key from revision `from` on, oldest first: position, size, and whether it is a deletion.
+    /// Returns the rows of a key at revision `from` and later, oldest first. Each item is the
+    /// revision key of a row, its size, and whether it is a tombstone.
     pub(super) fn rows_since(
         &self,
         entry: &IndexEntry,
@@ -283,7 +299,7 @@ impl Index {
         self.entries.iter()
     }
 
-    /// What a reader at `revision` finds for the key of `entry`.
+    /// Returns which row of the entry's key is visible to a read at `revision`.
     pub(crate) fn visible(&self, entry: &IndexEntry, revision: i64) -> Visible {
         if entry.main() <= revision {
             return if entry.is_live() { Visible::Newest } else { Visible::Absent };
@@ -312,8 +328,8 @@ impl Index {
         }
     }
 
-    /// The revision up to which values have to leave memory to free this many bytes, estimated from a
-    /// sample.
+    /// Estimates from a sample the revision up to which values must be evicted to free this many
+    /// bytes.
     pub(crate) fn revision_to_free(&self, bytes: i64, keeps_addresses: bool) -> i64 {
         let step = (self.entries.len() / SAMPLES).max(1);
         let sample =
@@ -336,8 +352,9 @@ impl Index {
         self.entries.block_count()
     }
 
-    /// Takes the values of one block of entries out of memory, as far as their revisions are not
-    /// above `until`. A checkpoint must have these. Returns false if there is no such block.
+    /// Evicts the values of the entries in one block whose revisions are at most `until`. A
+    /// checkpoint must already have written those revisions. Returns false if there is no such
+    /// block.
     pub(crate) fn unload_block(
         &mut self,
         number: usize,
@@ -360,7 +377,9 @@ impl Index {
         true
     }
 
-    /// If a row is the newest of its key, `change` may give its entry another form.
+    /// Replaces the entry of `key` by the result of `change`, provided that `at` is still the
+    /// newest revision of the key. The new entry must describe the same revision. The entry stays
+    /// as it is if `change` returns `None`.
     pub(crate) fn reshape(
         &mut self,
         at: RevisionKey,
@@ -375,13 +394,14 @@ impl Index {
         self.entries.replace(position, after);
     }
 
-    /// Nothing is subtracted that was not added. The sums only steer the quota and the memory limit, so a
-    /// wrong one does not stop a release build.
+    /// Asserts in debug builds that no size counter is negative. The counters only control the
+    /// quota and the memory limit, so a wrong counter does not stop a release build.
     fn assert_sums(&self) {
         debug_assert!(self.in_use >= 0 && self.memory >= 0 && self.unloaded >= 0);
     }
 
-    /// Drops up to `rows` lone deletions before `compacted`. Returns false if there were none.
+    /// Removes up to `rows` of the tombstones below `compacted` whose keys are no longer in the
+    /// index. Returns false if there were none.
     pub(crate) fn compact_lone_deletions(
         &mut self,
         compacted: i64,
@@ -404,8 +424,9 @@ impl Index {
         true
     }
 
-    /// Drops what a compaction at `compacted` does not retain, for up to `keys` keys after `after`.
-    /// Returns the key after which to continue, or `None` at the end.
+    /// Removes the revisions that a compaction at `compacted` does not retain, for up to `keys`
+    /// keys after `after`. Returns the key after which to continue, or `None` at the end of the
+    /// index.
     pub(crate) fn compact(
         &mut self,
         compacted: i64,
@@ -474,9 +495,9 @@ impl Index {
     }
 }
 
-/// Drops the superseded revisions of one key up to `compacted`. The newest of these stays if the
-/// key has changed since and this revision is a put, or a deletion exactly at `compacted`. Returns
-/// the number of bytes freed.
+/// Removes the superseded revisions of one key up to `compacted`. The newest of these revisions is
+/// kept if the key has changed after `compacted` and that revision is either a put or a tombstone
+/// exactly at `compacted`. Returns the number of bytes freed.
 fn drop_old_revisions(
     old_revisions: &mut Vec<OldRevision>,
     entry: &IndexEntry,

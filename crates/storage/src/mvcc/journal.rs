@@ -1,6 +1,6 @@
-//! The last changes of leases, users and roles, each with its place among the revisions. Keys have their
-//! history in rows. These tables have none, and a backup of any point in time needs it. The journal is
-//! only in memory.
+//! A journal of the recent changes of leases, users and roles, each with its position relative to
+//! the revisions. The history of keys is stored in their rows, but these tables keep no history,
+//! and a point-in-time backup needs one. The journal is kept only in memory.
 
 use std::collections::VecDeque;
 
@@ -9,27 +9,31 @@ use kelson_api::authpb::{Role, User};
 
 use crate::base::types::{LeaseRow, MetaChange, Position};
 
-/// Memory of the journal until somebody asks for more. Unit: bytes.
+/// Memory limit of the journal, unless `StoreMaintenance::keep_table_changes` sets a higher limit.
+/// Unit: bytes.
 const FIRST_LIMIT: usize = 256 << 10;
 
-/// Number of log entries whose revisions are remembered, which takes 64 KiB.
+/// Number of recent log entries for which the journal keeps the resulting revision. The list takes
+/// 64 KiB.
 const ENTRIES_KEPT: usize = 4096;
 
 /// One change of a lease, a user or a role.
 #[derive(Clone, PartialEq, Message)]
 pub struct TableChange {
-    /// See [`Position`].
+    /// The store revision of the change. See [`Position`].
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    /// See [`Position`].
+    /// The index of the log entry that made the change, or 0 if the change is part of the revision
+    /// itself. See [`Position`].
     #[prost(uint64, tag = "2")]
     pub entry: u64,
-    /// What is changed; `None` if a later version has written it.
+    /// The operation, or `None` if a later version of Kelson has written an operation that this
+    /// version cannot decode.
     #[prost(oneof = "TableOp", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
     pub op: Option<TableOp>,
 }
 
-/// What a [`TableChange`] does.
+/// The operation of a [`TableChange`].
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum TableOp {
     /// Adds or replaces a lease.
@@ -58,22 +62,23 @@ pub enum TableOp {
     AuthRevision(u64),
 }
 
-/// A [`LeaseRow`] as a message.
+/// A [`LeaseRow`] as a protobuf message.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct LeaseTimes {
-    /// Its id.
+    /// The id of the lease.
     #[prost(int64, tag = "1")]
     pub id: i64,
-    /// Unit: seconds.
+    /// The granted TTL. Unit: seconds.
     #[prost(int64, tag = "2")]
     pub ttl: i64,
-    /// Unit: seconds.
+    /// The remaining TTL at the last lease checkpoint. Unit: seconds.
     #[prost(int64, tag = "3")]
     pub remaining_ttl: i64,
 }
 
 impl TableChange {
-    /// `None`: the change is about another table.
+    /// Converts a change of a lease, a user, a role or the auth settings. Returns `None` for a
+    /// change of any other table.
     pub(super) fn of(change: &MetaChange, at: Position) -> Option<Self> {
         let op = match change {
             &MetaChange::LeasePut(LeaseRow { id, ttl, remaining_ttl }) => {
@@ -91,7 +96,7 @@ impl TableChange {
         Some(Self { revision: at.revision, entry: at.entry, op: Some(op) })
     }
 
-    /// The first position that has this change.
+    /// Returns the first position at which this change is in effect.
     pub fn position(&self) -> Position {
         Position { revision: self.revision, entry: self.entry }
     }
@@ -101,16 +106,16 @@ impl TableChange {
     }
 }
 
-/// A change, and the digest of the tables after its command.
+/// A change, and the digest of the leases, users and roles after the command that made the change.
 pub(super) type Noted = (TableChange, u64);
 
-/// All changes between two positions.
+/// All changes of leases, users and roles between the positions `start` and `end`.
 #[derive(Default)]
 pub(crate) struct Journal {
     pub(super) start: Position,
     start_digest: u64,
     pub(super) end: Position,
-    /// The positions after the log entries before `end`, ascending.
+    /// The position after each of the recent log entries that precede `end`, in ascending order.
     earlier_ends: VecDeque<Position>,
     changes: VecDeque<Noted>,
     bytes: usize,
@@ -118,7 +123,8 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Forgets all changes, because the state was loaded.
+    /// Discards all changes and starts the journal at `start`, the position of a state that was
+    /// just loaded.
     pub(super) fn restart(&mut self, start: Position, start_digest: u64) {
         *self = Self { start, start_digest, end: start, limit: self.limit, ..Self::default() };
     }
@@ -131,7 +137,7 @@ impl Journal {
         self.earlier_ends.push_back(std::mem::replace(&mut self.end, end));
         self.bytes += changes.iter().map(|(change, _)| change.cost()).sum::<usize>();
         self.changes.extend(changes);
-        // The changes of one position go together.
+        // All changes with the same position are dropped together.
         while self.bytes > self.limit.max(FIRST_LIMIT)
             || self.changes.front().is_some_and(|(first, _)| first.position() == self.start)
         {
@@ -148,7 +154,8 @@ impl Journal {
         ends.find(|end| end.entry == index).copied()
     }
 
-    /// How many changes a position has. `None` if it lies outside.
+    /// Returns the number of changes in the journal up to and including `at`, or `None` if the
+    /// journal does not cover that position.
     fn count(&self, at: Position) -> Option<usize> {
         let count = || self.changes.partition_point(|(change, _)| change.position() <= at);
         (self.start..=self.end).contains(&at).then(count)
@@ -165,8 +172,8 @@ impl Journal {
     }
 }
 
-/// Mixes numbers into one, with the last steps of SplitMix64. Saved changes have the result, so it must
-/// stay the same in every version.
+/// Hashes three numbers into one, with the finalizer of SplitMix64. Backups store the result, so
+/// this function must stay the same in every version.
 pub(super) fn mix(numbers: [u64; 3]) -> u64 {
     numbers.into_iter().fold(1, |mixed: u64, number| {
         let mixed = mixed.wrapping_add(number);

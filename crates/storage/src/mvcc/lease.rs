@@ -11,26 +11,29 @@ use bytes::Bytes;
 use super::journal::mix;
 use crate::base::types::{GrantedLease, LeaseRow};
 
-/// Memory of a lease: its place here and among the leader's deadlines, its pair in sled, and its copies for
-/// a snapshot. Unit: bytes.
+/// Memory of a lease: its entries in this table and in the leader's deadline queue, its key-value
+/// pair in sled, and the copies that a snapshot makes. Unit: bytes.
 pub const LEASE_BYTES: i64 = 448;
-/// The first node of the set of its keys.
+/// Memory of the first B-tree node in the set of a lease's keys. Unit: bytes.
 pub const KEY_SET_BYTES: i64 = 192;
-/// Memory of an attached key beside its bytes.
+/// Memory overhead of a key that is attached to a lease, in addition to the key's length.
+/// Unit: bytes.
 const KEY_BYTES: i64 = 48;
 
-/// Most ids of changed leases that are kept for the leader.
+/// Maximum number of granted or removed lease ids that are recorded until the leader takes the
+/// list.
 const CHANGED_MAX: usize = 65_536;
 
 /// All leases of the store.
 #[derive(Default)]
 pub(crate) struct Leases {
     by_id: BTreeMap<i64, Lease>,
-    /// The sum of the digests of all rows.
+    /// The wrapping sum of the digests of all leases.
     pub(super) digest: u64,
-    /// Unit: bytes.
+    /// Estimated memory of all leases and their attached keys. Unit: bytes.
     pub(super) memory: i64,
-    /// The ids that were granted or removed since [`Leases::take_changed`]; `None` if they are not all known.
+    /// The ids of the leases that were granted or removed since the last call of
+    /// [`Leases::take_changed`]. `None` if the list has overflowed or has never been taken.
     changed: Option<Vec<i64>>,
 }
 
@@ -41,15 +44,15 @@ struct Lease {
     keys: BTreeSet<Box<[u8]>>,
 }
 
-/// Returns a number that no other lease of this process has. The index of the log entry is not
-/// enough: one entry may grant, revoke and grant the same id again, and leases loaded from disk do
-/// not store it.
+/// Returns a number that identifies one grant among all leases of this process. The index of the
+/// log entry would not be enough: one entry may grant, revoke and grant the same id again, and
+/// leases loaded from disk do not store that index.
 fn next_grant() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// What a key adds to the memory of its lease. Unit: bytes.
+/// Returns the memory that attaching this key adds to a lease. Unit: bytes.
 pub fn key_memory(key: &[u8]) -> i64 {
     KEY_BYTES + key.len() as i64
 }
@@ -77,7 +80,7 @@ impl Leases {
         self.by_id.get(&id).map(|lease| lease.row)
     }
 
-    /// One lease, with the number that identifies its grant.
+    /// Returns the lease with this id, together with the number that identifies its grant.
     pub(crate) fn granted(&self, id: i64) -> Option<GrantedLease> {
         self.by_id.get(&id).map(Lease::granted)
     }
@@ -92,13 +95,14 @@ impl Leases {
         self.by_id.values().map(|lease| lease.row).collect()
     }
 
-    /// Attached keys in key order; empty for an unknown lease.
+    /// Returns the keys that are attached to a lease, in key order. The list is empty for an
+    /// unknown lease.
     pub(crate) fn keys(&self, id: i64) -> Vec<Bytes> {
         let keys = self.by_id.get(&id).map(|lease| &lease.keys);
         keys.into_iter().flatten().map(|key| Bytes::copy_from_slice(key)).collect()
     }
 
-    /// The memory of what [`Self::keys`] returns. Unit: bytes.
+    /// Returns the memory that the result of [`Self::keys`] would take. Unit: bytes.
     pub(crate) fn keys_memory(&self, id: i64) -> usize {
         let keys = self.by_id.get(&id).map(|lease| &lease.keys);
         keys.into_iter().flatten().map(|key| key.len() + size_of::<Bytes>()).sum()

@@ -1,5 +1,6 @@
-//! Large ranges that are read while they are sent. A listing holds a position at a pinned revision,
-//! not the rows. It measures them first, because a gRPC message begins with its length.
+//! Large ranges that are read in chunks while the response is being sent. A listing holds a cursor
+//! at a pinned revision instead of the rows. It first measures the encoded length of the rows,
+//! because a gRPC message begins with its length.
 
 use std::sync::Arc;
 
@@ -20,45 +21,53 @@ use super::walk::{FoundRow, KeyWalk, STEP, count_keys, resolve_all};
 use crate::backend::pointer::INLINE_MAX;
 use crate::base::handle::Wait;
 
-/// A chunk ends with the row that makes it this long. Unit: bytes.
+/// A chunk ends with the first row that brings it to at least this length. Unit: bytes.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Short rows on disk lie in the order of their revisions, so each chunk may decompress all their leaves. A chunk
-/// therefore grows by the memory of these rows, up to this part of the memory for keys, and this many bytes.
+/// Short rows are stored in the leaves of the database in revision order, so each chunk of a
+/// listing in key order may have to decompress all those leaves. To need fewer chunks, a chunk
+/// grows by the memory of the short rows that are only on disk. The growth is limited to the memory
+/// limit for keys divided by `DISK_CHUNK_PART`, and to `DISK_CHUNK_MAX` bytes.
 const DISK_CHUNK_PART: i64 = 16;
 const DISK_CHUNK_MAX: i64 = 256 << 20;
-/// Memory of such a row beside its bytes, while it is read. Unit: bytes.
+/// Memory overhead of a row while it is being read from disk, in addition to its length.
+/// Unit: bytes.
 const READ_ROW_COST: usize = 256;
 
-/// One call measures so many steps of a walk, which takes about half a millisecond.
+/// Number of walk steps that one call of [`Listing::measure`] performs. They take about half a
+/// millisecond.
 const MEASURED_STEPS: usize = 8;
 
-/// The keys that a response lacks. It is of no use before [`Listing::is_measured`]. No compaction removes them until the listing is dropped.
+/// A cursor over the key-value pairs that were left out of a range response, so that they can be
+/// sent in chunks. The listing must be measured before it is read; see [`Listing::is_measured`].
+/// Its rows are protected from compaction until the listing is dropped.
 pub struct Listing {
     state: Arc<State>,
     pin: RevisionPin,
     request: RangeRequest,
     walk: KeyWalk,
     found: Vec<FoundRow>,
-    /// Those of `found` that pass the filters, if memory had all of them.
+    /// The key-value pairs of the rows in `found` that pass the filters. `None` unless all of these
+    /// rows were in memory.
     read: Option<Vec<KeyValue>>,
-    /// The walk that measures, until it has ended.
+    /// The walk that measures the encoded length, or `None` once the measurement is complete.
     measuring: Option<KeyWalk>,
     is_cut: bool,
-    /// Number of keys that are still to come.
+    /// Number of keys that have not been returned yet.
     remaining: usize,
     encoded_len: usize,
     longest: usize,
-    /// Memory of the short rows that only the disk has.
+    /// Memory that is needed to read the short rows whose values are only on disk. Unit: bytes.
     disk_bytes: usize,
 }
 
-/// A response, and the keys that it lacks. They are in a box, because each small read moves this pair
-/// several times.
+/// A range response, and the listing of its key-value pairs if they were left out. The listing is
+/// boxed, because every small read moves this tuple several times.
 type ListedRange = (RangeResponse, Option<Box<Listing>>);
 
 impl Reader {
-    /// As [`Reader::range`], but a [`Listing`] has the keys if their rows exceed `room` bytes and
-    /// [`Listing::is_possible`].
+    /// Like [`Reader::range`], but if the rows exceed `room` bytes and [`Listing::is_possible`] is
+    /// true, the response contains no key-value pairs. They must then be read from the returned
+    /// [`Listing`].
     ///
     /// # Errors
     /// As `range`.
@@ -69,8 +78,8 @@ impl Reader {
         })
     }
 
-    /// As [`Reader::list`], for a transaction that has only ranges. Each response has its place among
-    /// the listings.
+    /// Like [`Reader::list`], but for a transaction whose operations are all ranges. The returned
+    /// vector has one optional listing for each response of the transaction, in the same order.
     ///
     /// # Errors
     /// As `range`.
@@ -138,25 +147,26 @@ fn list(
 }
 
 impl Listing {
-    /// Whether a request wants several keys in their order. Any other order needs all of them first.
+    /// Whether the request can be served by a listing, which requires a range of keys in ascending
+    /// key order. Any other order requires reading all keys before the first one is sent.
     #[must_use]
     pub fn is_possible(request: &RangeRequest) -> bool {
         !request.range_end.is_empty() && range::is_key_order(request)
     }
 
-    /// The revision that it keeps from being removed.
+    /// Returns the revision that the listing reads and pins.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.pin.revision()
     }
 
-    /// Whether its lengths and [`Listing::is_cut`] are known.
+    /// Whether the measurement is complete, so that the lengths and [`Listing::is_cut`] are final.
     #[must_use]
     pub fn is_measured(&self) -> bool {
         self.measuring.is_none()
     }
 
-    /// Measures some more keys. May read the disk.
+    /// Continues the measurement with the next keys. May read the disk.
     ///
     /// # Errors
     /// As [`Listing::take_chunk`].
@@ -164,46 +174,48 @@ impl Listing {
         self.measure_some().map_err(client_error)
     }
 
-    /// The field `more` of the response.
+    /// Whether the request's limit truncates the range. This is the field `more` of the response.
     #[must_use]
     pub fn is_cut(&self) -> bool {
         self.is_cut
     }
 
-    /// What the keys add to the length of their response. Unit: bytes.
+    /// The number of bytes that the key-value pairs add to the encoded response.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         self.encoded_len
     }
 
-    /// No chunk has more bytes than this.
+    /// Returns an upper bound for the size of one chunk. Unit: bytes.
     #[must_use]
     pub fn chunk_bytes_max(&self) -> usize {
         self.encoded_len.min(CHUNK_BYTES + self.longest) + self.disk_chunk_bytes()
     }
 
-    /// What the rows from disk add to a chunk.
+    /// The number of bytes by which a chunk may grow for rows that are read from disk.
     fn disk_chunk_bytes(&self) -> usize {
         let most = (self.state.memory.keys_max / DISK_CHUNK_PART).min(DISK_CHUNK_MAX);
         self.disk_bytes.min(most as usize)
     }
 
-    /// No more memory than this holds all chunks. Unit: bytes.
+    /// Returns an upper bound for the memory of all chunks together. Unit: bytes.
     #[must_use]
     pub fn memory_max(&self) -> usize {
         self.encoded_len + self.remaining * size_of::<KeyValue>()
     }
 
-    /// Whether all keys were taken.
+    /// Whether all keys of the listing have been returned.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.remaining == 0 || self.found.is_empty() && self.walk.is_done()
     }
 
-    /// Finds the next rows. Returns whether [`Listing::take_chunk`] has them in memory.
+    /// Finds the rows of the next chunk. Returns true if they are all in memory, so that
+    /// [`Listing::take_chunk`] will not read the disk.
     ///
     /// # Errors
-    /// `Compacted` if the state was replaced by one without the revision.
+    /// `Compacted` if a snapshot has replaced the state by a state in which the revision is
+    /// compacted.
     pub fn advance(&mut self) -> Result<bool, Error> {
         if self.read.is_some() {
             return Ok(true);
@@ -216,7 +228,8 @@ impl Listing {
         let is_known = |row: &FoundRow| {
             !row.may_need_disk() || !needs_values && matches!(row, FoundRow::Newest(_))
         };
-        // The values are read at once, because the page cache may drop them.
+        // The values are read now, because the page cache may evict them before `take_chunk` is
+        // called.
         if self.found.iter().all(is_known) {
             let passing = self.found.iter().filter(|row| range::may_pass(request, row));
             self.read = passing
@@ -226,7 +239,8 @@ impl Listing {
         Ok(self.read.is_some())
     }
 
-    /// The keys that [`Listing::advance`] has found; there may be none.
+    /// Returns the key-value pairs of the rows that [`Listing::advance`] has found. The chunk may
+    /// be empty.
     ///
     /// # Errors
     /// As `advance`; `Stopped` if this member is failing.
@@ -246,12 +260,14 @@ impl Listing {
         Ok(kvs)
     }
 
-    /// Adds the next rows to a chunk that needs the disk.
+    /// Extends a chunk that has to be read from disk with further rows, by up to
+    /// `disk_chunk_bytes`.
     fn find_more(&mut self) -> Result<(), Error> {
         let needs_values = !self.request.keys_only;
         let memory = |row: &FoundRow| row.cost(needs_values) + READ_ROW_COST;
         let mut room = self.disk_chunk_bytes();
-        // A step may exceed its bytes by one row, and by the cost of all its rows.
+        // A step may exceed its byte limit by one row, and each of its rows also has a memory
+        // overhead.
         let step_max = CHUNK_BYTES + self.longest + STEP * READ_ROW_COST;
         while room >= step_max && self.found.len() < self.remaining && !self.walk.is_done() {
             let before = self.found.len();
@@ -261,7 +277,7 @@ impl Listing {
         Ok(())
     }
 
-    /// Counts the next keys and their bytes.
+    /// Adds the next keys to the key count and to the encoded length.
     fn measure_some(&mut self) -> Result<(), RequestError> {
         let Some(mut walk) = self.measuring.take() else { return Ok(()) };
         let limit = usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0);
@@ -272,7 +288,7 @@ impl Listing {
                     return Ok(());
                 }
                 self.remaining += 1;
-                // The number of the field takes one byte.
+                // The protobuf tag of the field takes one byte.
                 self.encoded_len += 1 + length_delimiter_len(len) + len;
                 self.longest = self.longest.max(len);
             }
@@ -284,7 +300,8 @@ impl Listing {
         Ok(())
     }
 
-    /// Walks one step, and returns the lengths that its rows have in the response.
+    /// Advances the walk by one step, and returns the encoded length of each row that goes into the
+    /// response.
     fn lengths(&mut self, walk: &mut KeyWalk) -> Result<Vec<usize>, RequestError> {
         let request = &self.request;
         let mut found = Vec::new();

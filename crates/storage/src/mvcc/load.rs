@@ -1,8 +1,8 @@
 //! Builds the state in memory from the rows on disk.
 //!
-//! Rows are on disk in the order of revisions, and the index needs the order of keys. Finding the
-//! place of each key on its own costs many cache misses. So several threads sort small runs of
-//! neighboring rows, and these are then merged into the index.
+//! The rows on disk are in revision order, but the index is in key order. Inserting each key
+//! separately would cost many CPU cache misses. Several threads therefore sort small runs of
+//! neighboring rows, and the sorted runs are then merged into the index.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -21,29 +21,30 @@ use crate::backend::persist::{PersistProgress, PersisterStart};
 use crate::base::row::{self, ParsedRow, SharedRow};
 use crate::base::types::{Fatal, HashChain, LogId};
 
-/// Runs with this many bytes of rows are merged at once. Until then, rows of which there are newer
-/// ones take memory.
+/// The pending runs are merged into the index once their rows reach this size. Until the merge,
+/// superseded rows still take memory. Unit: bytes.
 const MERGE_BYTES: i64 = 256 << 20;
-/// The same if there is little memory for keys and values: this part of it, but at least so much.
+/// With a small memory limit, the runs are merged earlier: at the limit divided by `MERGE_PART`,
+/// but not below `MERGE_BYTES_MIN`.
 const MERGE_PART: i64 = 8;
 const MERGE_BYTES_MIN: i64 = 16 << 20;
 
-/// Neighboring rows in the order of their keys, then revisions.
+/// A run of rows that are adjacent on disk, sorted by key and then by revision.
 pub(crate) struct RowRun {
     entries: Vec<IndexEntry>,
     keys: KeyList,
-    /// Revisions of the first and the last row; 0 if there are none.
+    /// The lowest and the highest revision in the run, or 0 if the run is empty.
     first: i64,
     last: i64,
     bytes: i64,
-    /// Some row has a lease.
+    /// True if at least one row has a lease.
     has_leases: bool,
-    /// Some row lacks its value.
+    /// True if the value of at least one row was not read from disk.
     has_skipped: bool,
 }
 
-/// The keys of a run once more, side by side. The merge reads them here, because reading them in
-/// the rows would be a cache miss for each.
+/// A contiguous copy of the keys of a run. The merge reads the keys from this copy, because reading
+/// them from the rows would cause a CPU cache miss for each key.
 #[derive(Default)]
 struct KeyList {
     bytes: Vec<u8>,
@@ -71,7 +72,7 @@ impl RowRun {
     /// Checks and copies rows that come in revision order.
     ///
     /// # Errors
-    /// A store cannot have written these rows.
+    /// A row is malformed, so no store can have written it.
     pub(crate) fn new(rows: &[RowRef<'_>]) -> Result<Self, Fatal> {
         let parsed = rows.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         let key = |number: u32| &rows[number as usize].kv[parsed[number as usize].key.clone()];
@@ -114,11 +115,11 @@ fn parse(row: &RowRef<'_>) -> Result<ParsedRow, Fatal> {
     row::parse(row.kv).ok_or_else(|| damaged("not a key-value record"))
 }
 
-/// Copies a row, so that it does not keep the memory of the database.
+/// Copies a row out of the database's buffer, so that the index does not keep that buffer alive.
 fn share(row: &RowRef<'_>, parsed: &ParsedRow) -> SharedRow {
     let key = &row.kv[parsed.key.clone()];
-    // The index expects the key at the start of the row. etcd and this store write it there, but the
-    // format does not require it.
+    // The index expects the key at the start of the row. etcd and this store write it there, but
+    // the format does not require it.
     if row::leading_key(row.kv) == key {
         return SharedRow::new(row.kv);
     }
@@ -136,13 +137,14 @@ fn share(row: &RowRef<'_>, parsed: &ParsedRow) -> SharedRow {
 /// Builds the state from runs of rows.
 pub(crate) struct Loader {
     index: Index,
-    /// Limit for the memory of the index. Above it the oldest values stay on disk.
+    /// Limit for the memory of the index. Above this limit, the oldest values are evicted.
     memory_max: i64,
-    /// Values leave memory when the index has grown to this.
+    /// Values are evicted when the memory of the index exceeds this threshold. Unit: bytes.
     unload_above: i64,
     has_skipped: bool,
     is_exceeded: bool,
-    /// Runs that are not in the index, from old to new, and the size of their rows.
+    /// The runs that have not been merged into the index yet, oldest first. `waiting_bytes` is the
+    /// size of their rows.
     runs: Vec<RowRun>,
     waiting_bytes: i64,
     newest_revision: i64,
@@ -152,9 +154,9 @@ pub(crate) struct Loader {
 /// A loaded state that is not yet visible to readers.
 pub(crate) struct LoadedState {
     pub(super) index: Index,
-    /// Some values were not read, and so not checked.
+    /// True if some values were not read from disk, so their checksums have not been verified.
     has_skipped: bool,
-    /// Some values have had no room.
+    /// True if some values were evicted because of the memory limit.
     is_exceeded: bool,
     pub(super) leases: Leases,
     pub(super) cluster: ClusterState,
@@ -171,7 +173,8 @@ pub(crate) struct LoadedState {
 }
 
 impl LoadedState {
-    /// Says which values the index lacks. Must come before readers see it.
+    /// Records in `memory` whether some values were skipped or evicted during the load. This must
+    /// be called before readers can see the index.
     pub(super) fn announce_to(&self, memory: &MemoryLimit) {
         if self.has_skipped {
             memory.ask_for_scrub();
@@ -195,7 +198,8 @@ impl LoadedState {
         self.finished
     }
 
-    /// How a persister continues with the database in `generation_dir`.
+    /// Returns the parameters with which a persister resumes writing to the database in
+    /// `generation_dir`.
     pub(crate) fn persister_start(
         &self,
         generation_dir: PathBuf,
@@ -215,7 +219,8 @@ impl LoadedState {
 }
 
 impl Loader {
-    /// Keeps at most this many bytes of keys and values in memory, as far as the keys allow it.
+    /// Creates a loader that keeps at most `memory_max` bytes of keys and values in memory. Only
+    /// values can be evicted, so the keys alone may exceed this limit.
     pub(crate) fn new(memory_max: i64) -> Self {
         Self {
             index: Index::default(),
@@ -230,7 +235,7 @@ impl Loader {
         }
     }
 
-    /// The revision of the newest row so far; 0 = there is none.
+    /// Returns the revision of the newest row that was added so far, or 0 if there is none.
     pub(crate) fn newest_revision(&self) -> i64 {
         self.newest_revision
     }
@@ -265,7 +270,8 @@ impl Loader {
         let (mut entries, keys): (Vec<_>, Vec<_>) =
             runs.map(|run| (run.entries.into_iter(), run.keys)).unzip();
         let mut keys: Vec<_> = keys.iter().map(KeyList::iter).collect();
-        // The next key of each run. The smallest one comes first, and of equal keys the oldest.
+        // The heap holds the next key of each run. The smallest key comes first, and among equal
+        // keys the one from the oldest run.
         let heads = keys.iter_mut().enumerate();
         let heads =
             heads.filter_map(|(run, keys)| keys.next().map(|key| Reverse((key.0, run, key.1))));
@@ -282,9 +288,9 @@ impl Loader {
         self.unload();
     }
 
-    /// Takes the oldest values out of memory if there are too many. The rows come from disk, so all
-    /// of them are there. Half of the memory becomes free, because each time costs a walk over all
-    /// keys.
+    /// Evicts the oldest values if the index exceeds its memory limit. All rows come from disk, so
+    /// any value may be evicted. Each eviction frees half of the limit, because it costs a walk
+    /// over all keys.
     fn unload(&mut self) {
         let excess = self.index.memory() - self.memory_max;
         if self.index.memory() <= self.unload_above {
@@ -298,12 +304,14 @@ impl Loader {
             .next()
             .is_some_and(|block| self.index.unload_block(block, until, false, scratch))
         {}
-        // If the keys alone need more than the limit, the walks must not become ever more frequent.
+        // If the keys alone exceed the limit, raise the threshold, so that not every merge causes
+        // another walk.
         let memory = self.index.memory();
         self.unload_above = self.memory_max.max(memory + memory / MERGE_PART);
     }
 
-    /// Adds everything except the rows.
+    /// Merges the remaining runs, adds the tables other than the rows, and returns the loaded
+    /// state.
     pub(crate) fn finish(mut self, tables: Tables) -> LoadedState {
         self.unload_above = self.memory_max;
         self.merge();
@@ -382,12 +390,13 @@ mod tests {
         RowRun::new(&refs.collect::<Vec<_>>()).expect("a store writes such rows")
     }
 
-    /// Runs of any length, merged at any time, give the index that the rows give one by one.
+    /// Merging runs of any length at any time must produce the same index as recording the rows one
+    /// by one.
     #[test]
     fn merged_runs_are_the_same_as_single_rows() {
         for seed in 0..20 {
             let mut rng = fastrand::Rng::with_seed(seed);
-            // Every other time only keys stay in memory.
+            // For odd seeds the memory limit is 0, so only the keys stay in memory.
             let memory_max = if seed % 2 == 0 { i64::MAX } else { 0 };
             let mut loader = Loader::new(memory_max);
             let mut expected = Index::default();

@@ -1,5 +1,6 @@
-//! Follows the rows on disk, and gives the index the addresses of long values in place of the values. So a
-//! value leaves the heap once the feed has dropped it, unless the store is small. No value is read for that.
+//! Scans the rows on disk in the background, and replaces long values in the index by their
+//! addresses in the value files. Unless the store is small, a long value is therefore freed from
+//! the heap once the feed has dropped it. The scan reads no values.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -11,21 +12,25 @@ use crate::backend::recover::are_few;
 use crate::base::row;
 use crate::base::types::RevisionKey;
 
-/// Limit for one step. Other reads of the disk and of the index wait for it.
+/// Maximum number of rows in one step. Other reads of the disk and of the index have to wait for a
+/// step.
 const STEP_ROWS: usize = 256;
 
-/// A position among the rows of one state.
+/// The cursor of the background scan over the rows of one state.
 #[derive(Default)]
 pub(super) struct Locator {
     persister: Weak<Persister>,
     next: RevisionKey,
-    /// Rows before `next` whose values have moved.
+    /// The rows before `next` whose values have moved to another file, and which need a new
+    /// address.
     moved: BTreeSet<RevisionKey>,
     scratch: Vec<u8>,
 }
 
-/// Whether addresses would save little. They have a price: responses share the values with the store only
-/// while all are loaded. Otherwise they have copies, and must wait for that memory.
+/// Whether the store is so small that replacing values by addresses would save little memory.
+/// Addresses have a cost: responses can share values with the store only while all values are
+/// loaded. Otherwise each response holds copies, and has to wait until memory for them is
+/// available.
 fn is_small(state: &State) -> bool {
     let memory = state.index.read().memory();
     !state.memory.is_partial()
@@ -34,7 +39,7 @@ fn is_small(state: &State) -> bool {
 }
 
 impl Locator {
-    /// Passes some rows. Returns whether more may be due.
+    /// Processes the next batch of rows. Returns true if more rows may be waiting.
     pub(super) fn step(&mut self, state: &State) -> bool {
         let persister = self.follow(state);
         if is_small(state) {
@@ -58,7 +63,8 @@ impl Locator {
         has_more
     }
 
-    /// Passes the first of these rows, and returns where to go on.
+    /// Stores the addresses of up to `STEP_ROWS` rows at the start of `rows` in the index. Returns
+    /// the revision key at which to continue.
     fn pass(
         &mut self,
         state: &State,
@@ -87,7 +93,8 @@ impl Locator {
         next
     }
 
-    /// Returns the current persister. The position starts over when all values are in other files.
+    /// Returns the current persister, and notes which values have moved. The scan restarts from the
+    /// first row if the state was replaced or all values have moved to other files.
     fn follow(&mut self, state: &State) -> Arc<Persister> {
         let persister = state.persister();
         let is_same = Weak::ptr_eq(&self.persister, &Arc::downgrade(&persister));

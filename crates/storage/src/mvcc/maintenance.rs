@@ -1,5 +1,6 @@
-//! What a member does to its own store outside the log: it rewrites files, receives a state, keeps notes
-//! and ages tokens. None of it changes what a revision holds.
+//! Local maintenance of a member's store, which does not go through the log: defragmentation,
+//! receiving a state, keeping local metadata, and expiring tokens. None of these operations changes
+//! the contents of a revision.
 
 use std::sync::Arc;
 
@@ -7,18 +8,19 @@ use super::reader::Reader;
 use super::state::State;
 use crate::backend::rewrite::DefragmentError;
 
-/// Full leaves take less than a fiftieth of the memory of their keys.
+/// The leaves count as sparse when they take more memory than the limit for keys divided by this
+/// number. Full leaves take less than a fiftieth of the memory of their keys.
 const SPARSE_PART: i64 = 16;
 
-/// Maintains the store of a member. Cheap to clone. For tokens, `now` is in milliseconds, by any clock
-/// of the caller that never goes back.
+/// A handle for the maintenance of a member's store. The handle is cheap to clone. In the methods
+/// for tokens, `now` is a time in milliseconds from any monotonic clock of the caller.
 #[derive(Clone)]
 pub struct StoreMaintenance {
     pub(crate) state: Arc<State>,
 }
 
 impl StoreMaintenance {
-    /// The maintenance of the store that `reader` reads.
+    /// Returns the maintenance handle of the store that `reader` reads.
     pub fn of(reader: &Reader) -> Self {
         Self { state: Arc::clone(&reader.state) }
     }
@@ -27,35 +29,39 @@ impl StoreMaintenance {
         Reader::new(Arc::clone(&self.state))
     }
 
-    /// Rewrites the files of the state if that makes them smaller, and returns whether it
-    /// did. Blocking. Writes go on meanwhile.
+    /// Rewrites the files of the state if that makes them smaller, and returns whether they were
+    /// rewritten. Blocking. Writes continue in the meantime.
     ///
     /// # Errors
-    /// The files stay as they are. See [`DefragmentError`].
+    /// See [`DefragmentError`]. After an error the files are unchanged.
     pub fn defragment(&self) -> Result<bool, DefragmentError> {
         self.state.persister().defragment(self.data_bytes())
     }
 
-    /// The length of all rows on disk, or `u64::MAX` while compacted rows are among them, which nobody counts.
+    /// Returns the total length of all rows on disk. Returns `u64::MAX` while a compaction is still
+    /// removing rows, because the index no longer counts those rows.
     fn data_bytes(&self) -> u64 {
-        // Read first, so that a compaction that lowers it is seen below.
+        // `in_use` is read first, so that the check below notices any compaction that has already
+        // lowered it.
         let in_use = self.state.loaded_index().in_use();
         let is_removing = self.finished_compaction() < self.reader().compacted();
         u64::try_from(in_use).ok().filter(|_| !is_removing).unwrap_or(u64::MAX)
     }
 
-    /// Whether compactions have left so many nearly empty leaves that a defragmentation would free much of the
-    /// memory for keys.
+    /// Whether compactions have left so many nearly empty leaves that a defragmentation would free
+    /// much of the memory for keys.
     pub fn has_sparse_leaves(&self) -> bool {
         self.state.persister().leaves_memory() > self.state.memory.keys_max / SPARSE_PART
     }
 
-    /// The revision of the last compaction whose rows have left the disk; -1 = none.
+    /// Returns the revision of the last compaction whose rows have been removed from disk, or -1 if
+    /// there is none.
     pub fn finished_compaction(&self) -> i64 {
         *self.state.persister().finished_compaction().borrow()
     }
 
-    /// Lets the journal of leases, users and roles take so many bytes. See [`Reader::table_changes`].
+    /// Sets the memory limit of the journal of leases, users and roles to `bytes`. See
+    /// [`Reader::table_changes`].
     pub fn keep_table_changes(&self, bytes: usize) {
         self.state.journal.lock().limit = bytes;
     }
@@ -65,15 +71,16 @@ impl StoreMaintenance {
         self.state.tokens.use_token(token, now)
     }
 
-    /// As [`StoreMaintenance::use_token`], for another member. Also returns the revision of users and roles at which
-    /// the token is valid.
+    /// Like [`StoreMaintenance::use_token`], but on behalf of another member that does not have the
+    /// token. Also returns the auth revision at which the token is valid.
     pub fn vouch_for_token(&self, token: &str, now: u64) -> Option<(String, u64)> {
         let auth = self.state.auth.read();
         Some((self.state.tokens.use_token(token, now)?, auth.revision))
     }
 
-    /// Adds a token that another member has vouched for. Returns false if users or roles have changed
-    /// here since `auth_revision`, which may have ended it.
+    /// Adds a token that another member has validated at `auth_revision`. Returns false without
+    /// adding the token if users or roles have changed on this member since then, because the
+    /// change may have invalidated the token.
     pub fn adopt_token(&self, token: &str, user: &str, auth_revision: u64) -> bool {
         let auth = self.state.auth.read();
         let is_current = auth.revision <= auth_revision;
@@ -83,12 +90,12 @@ impl StoreMaintenance {
         is_current
     }
 
-    /// Forgets tokens that were not used for `ttl` milliseconds.
+    /// Removes the tokens that have not been used for `ttl` milliseconds.
     pub fn expire_tokens(&self, now: u64, ttl: u64) {
         self.state.tokens.expire(now, ttl);
     }
 
-    /// Forgets all tokens.
+    /// Removes all tokens.
     pub fn forget_tokens(&self) {
         self.state.tokens.clear();
     }

@@ -1,7 +1,8 @@
-//! Remembers the row without a key that `etcdutl snapshot restore --bump-revision` has left in a
-//! database. Kelson does not take it over, but etcd keeps it for good and includes it in its hashes. To
-//! compare hashes with the members that run etcd, and to give them its state, a member needs to know
-//! its revision.
+//! Records the revision of the marker row, a row without a key that
+//! `etcdutl snapshot restore --bump-revision` leaves in a database. Kelson does not import the
+//! marker row, but etcd keeps it permanently and includes it in its hashes. A member needs the
+//! revision of the marker row to compare hashes with members that run etcd, and to send its state
+//! to them.
 
 use std::path::Path;
 use std::{fs, io};
@@ -12,30 +13,32 @@ use crate::base::types::Fatal;
 use crate::mvcc::maintenance::StoreMaintenance;
 use crate::mvcc::reader::Reader;
 
-/// Name of the file in the directory of the state.
+/// Name of the file in the state directory that stores the revision of the marker row.
 const FILE: &str = "etcd-marker";
 
 impl Reader {
-    /// The revision of the row, for a member that gets this one's state; 0 = there is none. Blocking.
+    /// Returns the revision of etcd's marker row, or 0 if there is none. A member that receives the
+    /// state of this member needs that revision. Blocking.
     ///
     /// # Errors
-    /// Its file cannot be read.
+    /// The marker file cannot be read.
     pub fn etcd_marker(&self) -> Result<i64, Fatal> {
         Ok(load(&self.state.storage.state_dir.path)?.unwrap_or(0))
     }
 }
 
 impl StoreMaintenance {
-    /// Records the revision that came with another member's state. Blocking.
+    /// Records the revision of etcd's marker row that was received with another member's state.
+    /// Blocking.
     ///
     /// # Errors
-    /// Its file cannot be written.
+    /// The marker file cannot be written.
     pub fn keep_etcd_marker(&self, revision: i64) -> Result<(), OpenError> {
         save(&self.state.storage.state_dir.path, revision)
     }
 }
 
-/// Records the revision of the row; 0 = there is none.
+/// Writes the revision of the marker row to its file. Revision 0 means that there is no marker row.
 pub(crate) fn save(state_dir: &Path, revision: i64) -> Result<(), OpenError> {
     let path = state_dir.join(FILE);
     if revision == 0 && matches!(load(state_dir), Ok(None)) {

@@ -1,5 +1,6 @@
-//! The length and the hash of a row, without decompressing its value. The row's checksum stands in for the
-//! value, and the scan has checked the compressed bytes against that.
+//! Computes the length and the hash of a row without decompressing its value. The hash is derived
+//! from the checksum that is stored with the row. The scan that reads the row has already verified
+//! the compressed bytes.
 
 use crate::backend::engine::CompressedRow;
 use crate::backend::keys::{revision_bytes, row_key};
@@ -8,16 +9,17 @@ use crate::base::types::{RevisionKey, Row};
 
 static ZEROS: [u8; 24 << 10] = [0; _];
 
-/// A row that may lack its value.
+/// A row whose full length and hash are available even if its value was not decompressed.
 pub struct MeasuredRow {
-    /// Its place in the history.
+    /// The revision key of the row.
     pub key: RevisionKey,
-    /// Whether it is a deletion.
+    /// Whether the row is a tombstone.
     pub tombstone: bool,
     /// Length of the encoded `KeyValue` with its value.
     pub len: usize,
     pub(super) row: Row,
-    /// The checksum of its pair, if it lacks the value.
+    /// The stored checksum over the database key and the complete row. It is only set if `row`
+    /// lacks its value.
     checksum: Option<u32>,
 }
 
@@ -33,15 +35,16 @@ impl MeasuredRow {
         Self { key, tombstone, len: len.unwrap_or(row.kv.len()), row, checksum }
     }
 
-    /// What [`append_row`] returns for the whole row.
+    /// Adds this row to a hash. The result equals that of [`append_row`] for the complete row,
+    /// including its value.
     #[must_use]
     pub fn append_to(&self, hash: u32) -> u32 {
         let Self { key, tombstone, len, .. } = *self;
         let Some(checksum) = self.checksum else {
             return append_row(hash, key, tombstone, &self.row.kv);
         };
-        // A CRC is linear: two sums over the same bytes differ by what as many zeros make of the difference
-        // between their starts.
+        // A CRC is linear: two CRCs over the same bytes differ by the difference of their initial
+        // values, advanced over the same number of zero bytes.
         let starts =
             append_row(hash, key, tombstone, &[]) ^ crc32c::crc32c(&row_key(key, tombstone));
         let zeros = (0..len).step_by(ZEROS.len()).map(|at| &ZEROS[..ZEROS.len().min(len - at)]);

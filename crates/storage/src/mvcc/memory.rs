@@ -1,4 +1,5 @@
-//! The memory for keys and values. `unload` keeps it within its limit.
+//! Accounting of the memory for keys and values. The module `unload` evicts values to keep that
+//! memory within its limit.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
@@ -8,32 +9,37 @@ use parking_lot::{Condvar, Mutex};
 use super::cache::RowCache;
 use super::costs::KeyCosts;
 
-/// The part of the limit that the cache gets in addition.
+/// The row cache may use the memory limit divided by this number, in addition to the limit.
 const CACHE_PART: i64 = 16;
-/// Above this fill, addresses leave memory too. Only a state that was written under a higher limit gets there.
+/// When the keys fill more than this share of their memory limit, the addresses of values are
+/// evicted too. Only a state that was written under a higher limit reaches this level.
 /// Unit: percent.
 const ADDRESSES_FILL_MAX: i64 = 110;
 
-/// The limit, and whether it has ever mattered.
+/// The memory limits of the store, the current usage, and flags that record whether values have
+/// been evicted.
 pub(crate) struct MemoryLimit {
-    /// Memory for keys, revisions and values, if `keys_max` leaves that much. Unit: bytes.
+    /// Memory limit for keys, revisions and values. The effective limit is lower if less than this
+    /// remains of `keys_max`. Unit: bytes.
     max: i64,
-    /// Memory for keys, revisions and leases; at least `max`. Unit: bytes.
+    /// Memory limit for keys, revisions and leases. It is at least `max`. Unit: bytes.
     pub(super) keys_max: i64,
-    /// Values that are not loaded, and were needed lately.
+    /// Caches recently read rows whose values are not loaded in the index.
     pub(super) cache: RowCache,
-    /// Some value may not be loaded.
+    /// True once the index may contain an entry whose value is not loaded.
     is_partial: AtomicBool,
-    /// Some value has had no room.
+    /// True once a value has been evicted because of the memory limit.
     is_exceeded: AtomicBool,
-    /// Newest revision whose event in the feed lacks the value before it.
+    /// The newest revision for which the feed may lack the previous value of a changed key.
     lacking_revision: AtomicI64,
-    /// A state was loaded whose values are still to be checked.
+    /// True if a state was loaded without reading all values, and the scrubber has not begun to
+    /// verify them.
     wants_scrub: AtomicBool,
-    /// How much of `keys_max` is taken, and the part of that which lies outside the index. Unit: bytes.
+    /// `taken` is the used part of `keys_max`, and `beside_index` is the part of `taken` that is
+    /// used outside the index. Unit: bytes.
     taken: AtomicI64,
     beside_index: AtomicI64,
-    /// See `KeyCosts`.
+    /// The disk space that deleting all keys would need. See `KeyCosts`.
     deletion_disk: AtomicI64,
     is_stopping: Mutex<bool>,
     stop: Condvar,
@@ -57,17 +63,19 @@ impl MemoryLimit {
         }
     }
 
-    /// Whether some value may not be loaded. Until then, no read has to look for that.
+    /// Whether the index may contain an entry whose value is not loaded. While this is false, reads
+    /// can skip the check for missing values.
     pub(super) fn is_partial(&self) -> bool {
         self.is_partial.load(Ordering::Relaxed)
     }
 
-    /// Must come before the first value leaves memory.
+    /// Records that some values may not be loaded. This must be called before the first value is
+    /// evicted.
     pub(super) fn set_partial(&self) {
         self.is_partial.store(true, Ordering::Relaxed);
     }
 
-    /// As [`Self::set_partial`], if the reason is a lack of room.
+    /// Like [`Self::set_partial`], and also records that the memory limit caused the eviction.
     pub(super) fn set_exceeded(&self) {
         self.set_partial();
         self.is_exceeded.store(true, Ordering::Relaxed);
@@ -82,7 +90,8 @@ impl MemoryLimit {
         revision < self.lacking_revision.load(Ordering::Relaxed)
     }
 
-    /// For a state that was loaded without some of its values.
+    /// Requests a background verification of the values, after a state was loaded without reading
+    /// all of them.
     pub(super) fn ask_for_scrub(&self) {
         self.set_partial();
         self.wants_scrub.store(true, Ordering::Release);
@@ -92,7 +101,8 @@ impl MemoryLimit {
         self.wants_scrub.swap(false, Ordering::AcqRel)
     }
 
-    /// `others` is the memory of leases and of sled's index.
+    /// Updates the current usage from the costs of the keys and from `others`, which is the memory
+    /// of the leases and of sled's index.
     pub(super) fn set_costs(&self, keys: KeyCosts, others: i64) {
         debug_assert!(keys.memory >= 0 && others >= 0, "{keys:?}");
         self.taken.store(keys.memory + others, Ordering::Relaxed);
@@ -114,7 +124,7 @@ impl MemoryLimit {
         self.deletion_disk.load(Ordering::Relaxed).unsigned_abs()
     }
 
-    /// The memory of the index above which values leave it. Unit: bytes.
+    /// Returns the memory limit of the index, above which values are evicted. Unit: bytes.
     pub(crate) fn index_max(&self) -> i64 {
         self.max.min(self.keys_max - self.beside_index.load(Ordering::Relaxed)).max(0)
     }
@@ -123,17 +133,18 @@ impl MemoryLimit {
         self.keys_fill() <= ADDRESSES_FILL_MAX
     }
 
-    /// The limit for an index that is being loaded.
+    /// Returns the memory limit for an index that is being loaded. Unit: bytes.
     pub(super) fn loading_max(&self) -> i64 {
         self.max
     }
 
-    /// The cache for rows from the persister. `None` as long as all data fits: only old revisions come from there.
+    /// Returns the cache for rows that are read from the persister. Returns `None` as long as all
+    /// data fits into memory, because until then only old revisions are read from the persister.
     pub(crate) fn disk_cache(&self) -> Option<&RowCache> {
         self.is_exceeded.load(Ordering::Relaxed).then_some(&self.cache)
     }
 
-    /// Ends the thread that takes values out of memory.
+    /// Signals the thread that evicts values to stop.
     pub(crate) fn stop(&self) {
         *self.is_stopping.lock() = true;
         self.stop.notify_all();

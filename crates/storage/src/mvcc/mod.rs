@@ -1,5 +1,6 @@
-//! The multi-version key space: what commands change in it, and what reads find in it. There is one
-//! writer. Readers work at a fixed revision and wait at most for one small step of the writer.
+//! The multi-version key-value store: applies commands to the keys, and serves reads of them. There
+//! is a single writer. Each reader works at a fixed revision, and waits at most for one small step
+//! of the writer.
 
 pub(crate) mod apply;
 pub(crate) mod auth;

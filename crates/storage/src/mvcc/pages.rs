@@ -1,16 +1,18 @@
-//! A list in pages, so that an insertion in the middle moves one page and not half of the list. The
-//! index of 50 million keys has 300,000 blocks, and every split of a block inserts one.
+//! A list that is split into pages, so that an insertion in the middle moves the items of one page
+//! instead of half of the list. An index of 50 million keys has 300,000 blocks, and every split of
+//! a block inserts into the list of blocks.
 
 use std::cmp::Ordering;
 use std::ops::{Index, IndexMut};
 
-/// Most items of a page. Up to some 200,000 keys, one page holds all blocks.
+/// Maximum number of items in a page. One page holds all blocks of an index with up to about
+/// 200,000 keys.
 const PAGE_MAX: usize = if cfg!(test) { 8 } else { 1024 };
 
-/// Items by their number, as in a `Vec`. No page is empty.
+/// A list of items that are addressed by their position, as in a `Vec`. No page is empty.
 pub(super) struct Pages<T> {
     pages: Vec<Vec<T>>,
-    /// For each page, the number of items in it and in all before it.
+    /// For each page, the total number of items in that page and all earlier pages.
     ends: Vec<usize>,
 }
 
@@ -34,7 +36,8 @@ impl<T> Pages<T> {
         page.checked_sub(1).map_or(0, |before| self.ends[before])
     }
 
-    /// The page of an item and its place there. Beyond the last item, the page does not exist.
+    /// Returns the page that holds an item, and the item's offset in that page. If `number` is
+    /// beyond the last item, the returned page does not exist.
     fn locate(&self, number: usize) -> (usize, usize) {
         let page = self.ends.partition_point(|end| *end <= number);
         (page, number - self.first_of(page))
@@ -54,14 +57,14 @@ impl<T> Pages<T> {
         self.pages.last()?.last()
     }
 
-    /// The items from this number on.
+    /// Iterates over the items from position `number` to the end.
     pub(super) fn iter_from(&self, number: usize) -> impl Iterator<Item = &T> {
         let (page, at) = self.locate(number);
         let first = self.pages.get(page).map_or(&[][..], |page| &page[at..]);
         first.iter().chain(self.pages.iter().skip(page + 1).flatten())
     }
 
-    /// `number` must not be above the length.
+    /// Inserts an item at position `number`, which must not be greater than the length.
     pub(super) fn insert(&mut self, number: usize, item: T) {
         if self.is_empty() {
             self.pages.push(Vec::new());
@@ -116,9 +119,9 @@ impl<T> IndexMut<usize> for Pages<T> {
     }
 }
 
-/// Binary search with branches. Each step reads memory that is seldom in the cache. With a branch
-/// the processor can fetch ahead along the path that it predicts, which the search of the standard
-/// library does not allow.
+/// A binary search that uses branches. Each step reads memory that is seldom in the CPU cache. A
+/// branch lets the processor prefetch along the predicted path, which the branchless search of the
+/// standard library does not allow.
 pub(super) fn search<T>(list: &[T], compare: impl Fn(&T) -> Ordering) -> Result<usize, usize> {
     let mut low = 0;
     let mut high = list.len();

@@ -1,5 +1,5 @@
-//! Finds out before a read whether it needs neither the disk nor much time, so that it may run on an
-//! async thread.
+//! Predicts whether a read is short and needs no disk access. Such a read may run directly on an
+//! async thread instead of a blocking thread.
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::compare::CompareTarget;
@@ -14,10 +14,12 @@ use super::span::KeySpan;
 use super::walk::STEP;
 use crate::base::types::RecentRevisions;
 
-/// Reading this many keys takes about 100 us. A read that visits more, deleted ones included, runs
-/// on a blocking thread.
+/// Maximum number of keys, including deleted keys, that a read on an async thread may visit.
+/// Reading this many keys takes about 100 us. A read that visits more keys runs on a blocking
+/// thread.
 const QUICK_KEYS: usize = 1000;
-/// Decompressing so many bytes takes about as long.
+/// Maximum number of bytes that a read on an async thread may decompress, which takes about as long
+/// as reading `QUICK_KEYS` keys.
 const QUICK_UNCOMPRESSED: u32 = 128 << 10;
 
 impl Reader {
@@ -27,7 +29,8 @@ impl Reader {
         !self.state.is_loading() && self.keys_visited(request) <= QUICK_KEYS
     }
 
-    /// Like `is_quick`, for a read-only transaction: all its compares and ranges together.
+    /// Like `is_quick`, but for a read-only transaction. The limit applies to all its compares and
+    /// ranges together.
     pub fn is_quick_txn(&self, request: &TxnRequest) -> bool {
         let compares = request.compare.iter().map(|compare| {
             let key = &compare.key;
@@ -45,7 +48,8 @@ impl Reader {
             && compares.chain(ranges).try_fold(QUICK_KEYS, usize::checked_sub).is_some()
     }
 
-    /// About how many keys a range holds in memory, and their bytes, estimated from its first keys.
+    /// Estimates how many keys a range request holds in memory, and their total size in bytes. The
+    /// size is extrapolated from the first keys of the range.
     pub fn estimate(&self, request: &RangeRequest) -> (u64, u64) {
         if request.count_only {
             return (0, 0);
@@ -63,8 +67,8 @@ impl Reader {
         (keys, keys * (bytes / u64::max(seen, 1)))
     }
 
-    /// Number of keys that a range visits, deleted ones included. `usize::MAX` if it may read the
-    /// disk. Above `QUICK_KEYS` the number is not exact.
+    /// Returns the number of keys that a range request visits, including deleted keys, or
+    /// `usize::MAX` if the request may read the disk. Above `QUICK_KEYS` the number is not exact.
     fn keys_visited(&self, request: &RangeRequest) -> usize {
         let is_old = request.revision > 0 && request.revision < self.revision();
         let may_lack_values = self.state.memory.feed_lacks_values_of(request.revision);
@@ -76,8 +80,8 @@ impl Reader {
                 && self.has_slow_values(&request.key, &request.range_end, 1);
             return if is_slow { usize::MAX } else { 1 };
         }
-        // At an older revision, the later changes are visited to count the keys. Each of them may
-        // also have created a key that the range has to pass.
+        // A read at an older revision visits the later changes to count the keys. Each later change
+        // may also have created a key that the read has to skip.
         let later = if is_old { self.changes_after(request.revision) } else { 0 };
         if request.count_only || later > QUICK_KEYS {
             return later;
@@ -92,8 +96,8 @@ impl Reader {
         if is_slow { usize::MAX } else { visited }
     }
 
-    /// Whether the values of the first `keys` keys of a range need the disk, or much decompression.
-    /// Looks at no more than `QUICK_KEYS`.
+    /// Whether reading the values of the first `keys` keys of a range needs the disk or too much
+    /// decompression. Examines at most `QUICK_KEYS` keys.
     fn has_slow_values(&self, key: &Bytes, range_end: &Bytes, keys: usize) -> bool {
         if !self.state.memory.is_partial() {
             return false;
@@ -106,7 +110,8 @@ impl Reader {
                 return false;
             }
             uncompressed = uncompressed.saturating_add(entry.size());
-            // The cache may drop a row before the read, which must then have its address.
+            // The cache may evict a row before the read runs, so a cached row only counts if the
+            // index also has its address.
             let is_cached = !entry.is_only_on_disk() && self.state.memory.cache.has(entry.at());
             uncompressed > QUICK_UNCOMPRESSED || !is_cached && !entry.is_in_memory()
         };
@@ -117,8 +122,8 @@ impl Reader {
         index.range(bounds).take(keys.min(QUICK_KEYS)).any(&mut is_slow)
     }
 
-    /// Number of keys, deleted ones included, that a walk passes before it finds more than `wanted`
-    /// existing ones. Above `QUICK_KEYS` the number is not exact.
+    /// Returns the number of keys, including deleted keys, that a walk visits before it finds more
+    /// than `wanted` live keys. Above `QUICK_KEYS` the number is not exact.
     fn keys_passed(&self, key: &Bytes, range_end: &Bytes, wanted: usize) -> usize {
         if range_end.is_empty() {
             return 1;

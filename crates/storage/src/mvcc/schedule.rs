@@ -1,5 +1,5 @@
-//! Which compaction is in force for readers, which one still has rows to remove, and what delays
-//! it. `compact` does the work.
+//! The compaction schedule: the compaction revision that readers see, the compactions that still
+//! have rows to remove, and the pins that delay them. The module `compact` removes the rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -8,23 +8,24 @@ use std::time::{Duration, Instant};
 use kelson_api::Error;
 use parking_lot::{Condvar, Mutex};
 
-/// Most earlier compactions that are remembered while pins delay them.
+/// Maximum number of earlier compactions that stay scheduled while pins delay them.
 const EARLIER_MAX: usize = 1024;
 
 /// The compaction revision, the remaining work, and the pins that delay it.
 pub(crate) struct CompactionSchedule {
     compacted: AtomicI64,
-    /// The compaction whose removal of rows has begun. A pin keeps it behind `compacted`.
+    /// The revision of the newest compaction that has begun to remove rows. It lags behind
+    /// `compacted` while a pin delays the removal.
     removed: AtomicI64,
     work: Mutex<PendingCompaction>,
     changed: Condvar,
 }
 
 struct PendingCompaction {
-    /// Revision of the compaction to carry out; never above `compacted`.
+    /// Revision of the newest scheduled compaction. It is never above `compacted`.
     wanted: i64,
-    /// Compactions before `wanted` that are not done. Pins that overlap could delay the newest one for
-    /// ever, so these run meanwhile.
+    /// The unfinished compactions before `wanted`. Overlapping pins could delay the newest
+    /// compaction forever, so these earlier compactions run in the meantime.
     earlier: BTreeSet<i64>,
     /// Revision of the last compaction whose rows were all passed to the persister.
     done: i64,
@@ -53,7 +54,8 @@ impl PendingCompaction {
 }
 
 impl CompactionSchedule {
-    /// `scheduled` and `finished` are -1 if there was never a compaction.
+    /// Creates the schedule from the revisions of the last scheduled and the last finished
+    /// compaction. Both are -1 if the store was never compacted.
     pub(crate) fn new(scheduled: i64, finished: i64) -> Self {
         let work = PendingCompaction {
             wanted: scheduled,
@@ -71,7 +73,8 @@ impl CompactionSchedule {
         }
     }
 
-    /// Reads below this revision fail; -1 = never compacted.
+    /// Returns the compaction revision, below which reads fail, or -1 if the store was never
+    /// compacted.
     pub(crate) fn compacted(&self) -> i64 {
         self.compacted.load(Ordering::Acquire)
     }
@@ -81,7 +84,8 @@ impl CompactionSchedule {
         if revision < self.compacted() { Err(Error::Compacted) } else { Ok(()) }
     }
 
-    /// Fails if rows of a revision may be gone. Call it after they were read.
+    /// Fails if a compaction may have removed rows of the revision. Call this after reading the
+    /// rows, so that a concurrent removal is detected.
     pub(crate) fn check_present(&self, revision: i64) -> Result<(), Error> {
         if revision < self.removed.load(Ordering::Acquire) { Err(Error::Compacted) } else { Ok(()) }
     }
@@ -97,15 +101,15 @@ impl CompactionSchedule {
         self.changed.notify_all();
     }
 
-    /// Like [`Self::schedule`], if the store skips to this revision. Pinned readers fail, too: they would
-    /// otherwise walk through all skipped revisions.
+    /// Like [`Self::schedule`], but for a store whose revision jumps to `revision`. Readers with a
+    /// pin also fail, because they would otherwise iterate over all skipped revisions.
     pub(crate) fn schedule_jump(&self, revision: i64) {
         self.schedule(revision);
         self.removed.fetch_max(revision, Ordering::AcqRel);
     }
 
-    /// Continues with a new state. A running compaction of the replaced state is abandoned. The
-    /// caller holds the index lock.
+    /// Resets the schedule after a snapshot has replaced the state. A running compaction of the
+    /// replaced state is abandoned. The caller must hold the index lock.
     pub(crate) fn restart(&self, scheduled: i64, finished: i64) {
         let mut work = self.work.lock();
         self.compacted.store(scheduled, Ordering::Release);
@@ -117,7 +121,8 @@ impl CompactionSchedule {
         self.changed.notify_all();
     }
 
-    /// Ends the thread after its current slice. An unfinished compaction resumes at the next start.
+    /// Stops the compaction thread after its current slice. An unfinished compaction resumes when
+    /// the store is next opened.
     pub(crate) fn stop(&self) {
         self.work.lock().stop = true;
         self.changed.notify_all();
@@ -130,7 +135,8 @@ impl CompactionSchedule {
         Ok(())
     }
 
-    /// Pins a revision even if it is compacted, or else the first later one whose rows are all present.
+    /// Pins a revision even if it is compacted, as long as its rows are still present. Otherwise
+    /// pins the first later revision whose rows are all present. Returns the pinned revision.
     pub(super) fn pin_present(&self, revision: i64) -> i64 {
         let mut work = self.work.lock();
         let revision = revision.max(self.removed.load(Ordering::Acquire));
@@ -156,7 +162,8 @@ impl CompactionSchedule {
         }
     }
 
-    /// Waits for a compaction that no pin delays. Returns its revision and epoch; `None` = stop.
+    /// Waits for a compaction that no pin delays, and returns its revision and epoch. Returns
+    /// `None` if the thread has to stop.
     pub(super) fn next(&self) -> Option<(i64, u64)> {
         let mut work = self.work.lock();
         loop {

@@ -1,5 +1,6 @@
-//! Reads the values that a start or a transfer has skipped, while the member serves. Damage ends the process, so it shows
-//! before a client needs the value.
+//! The scrubber reads and verifies the values that were skipped at startup or during a state
+//! transfer, while the member is already serving. A damaged value ends the process, so the damage
+//! is detected before a client needs the value.
 
 use std::sync::{Arc, Weak};
 
@@ -9,7 +10,7 @@ use crate::backend::engine::Values;
 use crate::backend::persist::{Persister, Scan};
 use crate::base::types::RevisionKey;
 
-/// Limits for one step. Other reads of the disk wait for it.
+/// Limits on the rows and bytes of one step. Other reads of the disk have to wait for a step.
 const STEP_ROWS: usize = 256;
 const STEP_BYTES: usize = 512 << 10;
 
@@ -21,10 +22,11 @@ pub(super) struct Scrubber {
 }
 
 impl Scrubber {
-    /// Checks some rows. Returns whether there may be more.
+    /// Verifies the next batch of rows. Returns true if more rows may remain.
     pub(super) fn step(&mut self, state: &State) -> bool {
         if state.memory.take_scrub() {
-            // With this lock, the persister is that of the state which has asked.
+            // While the index lock is held, the persister belongs to the state that requested the
+            // scrub.
             let _index = state.index.read();
             let persister = Arc::downgrade(&state.persister());
             let last_revision = state.current();

@@ -1,16 +1,17 @@
-//! Numbered slots for the lists of older revisions. They come in chunks: a single vector would be copied
-//! whenever it doubles, which takes 24 MiB at a million keys, just when keys are deleted to make room.
-//! Unlike an item of `Pages`, a slot keeps its number, and is found without a search.
+//! Numbered slots for the lists of older revisions. The slots are allocated in chunks, because a
+//! single vector would be copied whenever it doubles. With a million keys that copy takes 24 MiB,
+//! just when keys are being deleted to free memory. Unlike an item of `Pages`, a slot keeps its
+//! number and is found without a search.
 
 use std::ops::{Index, IndexMut};
 
 /// Number of slots in a chunk.
 const CHUNK: usize = 4096;
 
-/// Slot 0 is never taken, and stays empty.
+/// A slab of numbered slots. Slot 0 is never allocated and stays empty.
 pub(super) struct Slots<T> {
     chunks: Vec<Box<[T]>>,
-    /// The highest slot that was ever taken.
+    /// The highest slot number that was ever allocated.
     last: u32,
     free: Vec<u32>,
 }
@@ -26,7 +27,7 @@ fn empty_chunk<T: Default>() -> Box<[T]> {
 }
 
 impl<T: Default> Slots<T> {
-    /// Returns the number of an empty slot.
+    /// Allocates an empty slot and returns its number.
     pub(super) fn take(&mut self) -> u32 {
         if let Some(slot) = self.free.pop() {
             return slot;

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-/// Lower and upper bound of a walk.
+/// The lower and the upper bound for a walk over the keys of the index.
 pub(crate) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 /// The keys that a request selects.
@@ -16,9 +16,9 @@ pub(crate) struct KeySpan {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum SpanEnd {
-    /// Only the start key.
+    /// The span contains only the start key.
     Single,
-    /// All keys from the start key on.
+    /// The span contains the start key and all greater keys.
     Open,
     /// Up to but excluding this key. The span is empty if this key is not above the start key.
     Before(Bytes),
@@ -35,7 +35,7 @@ impl KeySpan {
         Self { start: key.clone(), end }
     }
 
-    /// The key, if the request selects a single one.
+    /// Returns the key if the span selects only a single key.
     pub(crate) fn single(&self) -> Option<&[u8]> {
         matches!(self.end, SpanEnd::Single).then_some(self.start.as_ref())
     }

@@ -33,7 +33,7 @@ use crate::wal::DurableIndex;
 pub(crate) enum RequestError {
     /// The request is not valid in the current state.
     Refused(Error),
-    /// This member cannot continue.
+    /// A storage operation has failed, and this member cannot continue.
     Storage(Fatal),
 }
 
@@ -49,13 +49,15 @@ impl From<Fatal> for RequestError {
     }
 }
 
-/// The shared state.
+/// The in-memory state of the store, which the writer and all readers share.
 pub(crate) struct State {
-    /// Held while `index` and `leases` are empty, because another state is being loaded in their place.
+    /// Held while a snapshot is being loaded, during which `index` and `leases` are empty.
     pub(super) loading: Mutex<()>,
-    /// Says the same, and changes only under the locks of both.
+    /// True while a snapshot is being loaded. This flag changes only while both `index` and
+    /// `leases` are locked for writing.
     pub(super) is_loading: AtomicBool,
-    /// A read that needs the keys uses [`State::loaded_index`].
+    /// The key index. It is empty while a snapshot is being loaded, so a read that needs the keys
+    /// must use [`State::loaded_index`].
     pub(crate) index: RwLock<Index>,
     pub(crate) memory: MemoryLimit,
     pub(crate) leases: RwLock<Leases>,
@@ -99,7 +101,7 @@ impl State {
         self.loaded(&self.index)
     }
 
-    /// The same for the leases.
+    /// Locks the leases for reading. Waits while another state is being loaded.
     pub(crate) fn loaded_leases(&self) -> RwLockReadGuard<'_, Leases> {
         self.loaded(&self.leases)
     }
@@ -115,7 +117,7 @@ impl State {
         }
     }
 
-    /// Brings up to date what the admission of writes reads.
+    /// Recomputes the memory and disk costs that the admission check for writes reads.
     pub(super) fn count_costs(&self) {
         let index = self.index.read();
         if !self.is_loading() {
@@ -136,14 +138,15 @@ impl State {
         }
     }
 
-    /// Differs if leases, users or roles differ. Each change of the latter raises their revision.
+    /// Returns a digest of the leases, users and roles. The auth revision stands in for users and
+    /// roles, because each change of a user or role increments it.
     pub(super) fn tables_digest(&self) -> u64 {
         let leases = self.leases.read().digest;
         let auth = self.auth.read();
         mix([leases, auth.revision, auth.is_enabled.into()])
     }
 
-    /// Lets the journal begin with the state that was just loaded.
+    /// Restarts the journal at the position of the state that was just loaded.
     pub(super) fn restart_journal(&self) {
         let start = Position { revision: self.current(), entry: self.applied.read().index };
         let digest = self.tables_digest();
@@ -158,7 +161,8 @@ impl State {
 /// The parts of the replicated state other than keys, leases and users.
 #[derive(Default)]
 pub(crate) struct ClusterState {
-    /// (alarm type, member id), in the order in which alarms are listed.
+    /// The active alarms as pairs of alarm type and member id, in the order in which alarms are
+    /// listed.
     pub(crate) alarms: BTreeSet<(i32, u64)>,
     pub(crate) members: BTreeMap<u64, Member>,
     pub(crate) removed: BTreeSet<u64>,
@@ -169,7 +173,7 @@ pub(crate) struct ClusterState {
 }
 
 impl ClusterState {
-    /// Alarms of one type; type NONE returns all.
+    /// Returns the active alarms of one type, or all active alarms for the type NONE.
     pub(crate) fn alarms(&self, kind: i32) -> Vec<AlarmMember> {
         let all = self.alarms.iter();
         let wanted = all.filter(|(alarm, _)| kind == AlarmType::None as i32 || *alarm == kind);
@@ -195,7 +199,7 @@ impl ClusterState {
     }
 }
 
-/// Counters since the start, for metrics only.
+/// Operation counters since the store was opened. They are used only for metrics.
 #[derive(Default)]
 pub(crate) struct StoreCounters {
     pub(crate) puts: AtomicU64,

@@ -37,21 +37,22 @@ use crate::base::types::{
 
 /// Memory of a delta without its rows. Unit: bytes.
 const DELTA_COST: usize = 128;
-/// A larger scratch buffer is freed after the entry. Unit: bytes.
+/// The scratch buffer is freed after a log entry if it has grown beyond this size. Unit: bytes.
 const SCRATCH_MAX: usize = 1 << 20;
-/// Limits for one step in which the rows of an entry are read again.
+/// Limits on the rows and bytes of one step when the rows of a large entry are read back for the
+/// hash chain.
 const SCAN_ROWS: usize = 4096;
 const SCAN_BYTES: usize = 1 << 20;
 
-/// What takes values out of memory.
+/// Where the eviction of values from memory runs.
 enum Unloading {
     Thread(JoinHandle<()>),
-    /// In a simulation, the store itself.
+    /// In a simulation there is no background thread, and the store evicts values after each entry.
     Here(Unloader),
     Stopped,
 }
 
-/// Applies the log. Each member has one, owned by raft's state machine.
+/// Applies the log to the state. Each member has one `Store`, which raft's state machine owns.
 pub struct Store {
     state: Arc<State>,
     scratch: Vec<u8>,
@@ -69,10 +70,10 @@ impl Store {
         *self.state.applied.read()
     }
 
-    /// The log position of the last state received from another member; (0, 0) if there was none.
-    /// It is stored in the same step as that state. If the state is ahead of the log and its
-    /// position equals this one, the member crashed right after the installation, and the log must
-    /// still be emptied up to here.
+    /// Returns the log position of the last state received from another member, or (0, 0) if there
+    /// was none. The position is stored atomically with that state. If the state is ahead of the
+    /// log and its applied position equals this position, the member crashed right after the
+    /// installation, and the log must still be purged up to this position.
     pub fn installed(&self) -> LogId {
         *self.state.installed.read()
     }
@@ -93,8 +94,9 @@ impl Store {
         self.apply_for(id, commands, Rules::Kelson, |_| true)
     }
 
-    /// As [`Store::apply`], but the replies have keys only for the commands that somebody waits for. Those
-    /// keys can take any amount of memory, and only the member of the client has made room for them.
+    /// Like [`Store::apply`], but a reply contains key-value pairs only if `is_awaited` returns
+    /// true for its command. These pairs can take any amount of memory, and only the member that
+    /// serves the client has reserved memory for them.
     ///
     /// # Errors
     /// As `apply`.
@@ -116,7 +118,7 @@ impl Store {
             let outcome =
                 apply(&self.state, command, is_awaited(command), &mut delta, &mut self.scratch)?;
             if delta.meta.len() > known {
-                // The end of a lease belongs to the revision that deletes its keys.
+                // The removal of a lease gets the position of the revision that deletes its keys.
                 let entry = if outcome.revision > before { 0 } else { id.index };
                 let at = Position { revision: outcome.revision, entry };
                 let digest = self.state.tables_digest();
@@ -145,8 +147,8 @@ impl Store {
         self.set_membership(delta, membership, change)
     }
 
-    /// Like [`Store::apply_membership`], for an entry that etcd can apply, too. Each member that has not
-    /// published itself may then run etcd.
+    /// Like [`Store::apply_membership`], but for an entry that etcd can also apply. After such an
+    /// entry, any member that has not yet published its attributes may be running etcd.
     ///
     /// # Errors
     /// As [`Store::apply_membership`].
@@ -160,14 +162,17 @@ impl Store {
         let (row, mark) = etcd_mark(id);
         delta.meta.push(MetaChange::MemberUuid(row, mark.clone()));
         let mut cluster = self.state.cluster.write();
-        // Together, so that no reader finds a mark that does not fit.
+        // The mark and the membership change under one lock, so that no reader sees a mark that
+        // does not match the membership.
         cluster.uuids.insert(row, mark);
         cluster.membership = Some((id, membership.clone()));
         drop(cluster);
         self.set_membership(delta, membership, change)
     }
 
-    /// It takes effect when the state is opened next, whose revision is never below its compaction.
+    /// Raises the store revision on disk by recording a compaction at `revision`. This takes effect
+    /// when the state is next opened, because the revision of a loaded state is never below its
+    /// compaction revision.
     pub(crate) fn bump_revision_on_disk(&mut self, id: LogId, revision: i64) -> Result<(), Fatal> {
         let mut delta = self.begin(id)?;
         delta.meta.push(MetaChange::ScheduledCompaction(revision));
@@ -203,8 +208,9 @@ impl Store {
         Ok(Delta { id, bytes: DELTA_COST, ..Delta::default() })
     }
 
-    /// The hash chain after the entry that ends with this delta. Its hash begins with the number of its
-    /// rows, so those of earlier parts have to be read again.
+    /// Computes the hash chain after the entry whose last delta is `last`. The hash of an entry
+    /// begins with its total number of rows, so the rows that were flushed in earlier parts of the
+    /// entry have to be read back from the persister.
     fn chain_after(&self, last: &Delta) -> Result<HashChain, Fatal> {
         let mut hasher = self.state.chains.read().newest().begin_entry(last);
         let mut from = RevisionKey { main: self.revision_before + 1, sub: 0 };
@@ -221,7 +227,8 @@ impl Store {
 
     fn finish(&mut self, mut delta: Delta, noted: Vec<Noted>) -> Result<(), Fatal> {
         let id = delta.id;
-        // Before `push`, which may block.
+        // Watchers are woken before the delta is pushed to the persister, because the push may
+        // block.
         self.state.feed.announce();
         let chain = self.chain_after(&delta)?;
         delta.chain = chain;
@@ -244,19 +251,21 @@ impl Store {
         Ok(())
     }
 
-    /// The last entry whose changes are on disk, as a watch channel. The log may be purged up to
-    /// there.
+    /// Returns a watch channel with the last entry whose changes are on disk. The log may be purged
+    /// up to that entry.
     pub fn durable_applied(&self) -> watch::Receiver<LogId> {
         self.state.persister().durable_watch()
     }
 
-    /// Replaces the whole state by a newer one, which `load` reads with this limit for its index. The old keys
-    /// and leases are freed before that, so reads of them wait meanwhile. Readers, the feed and all watch
-    /// channels stay valid. A reader in the middle of a walk continues in the new state, which has the
-    /// same history, or gets the error that its revision is compacted.
+    /// Replaces the whole state by a newer state, which `load` reads. `load` receives the memory
+    /// limit for the index. The old keys and leases are freed before the load, so reads of keys and
+    /// leases wait until it has finished. Readers, the feed and all watch channels stay valid. A
+    /// reader in the middle of a walk either continues in the new state, which has the same
+    /// history, or gets the error that its revision is compacted.
     ///
     /// # Errors
-    /// The member cannot go on: it has neither state in memory, or a thread cannot be started.
+    /// The load has failed, so that neither state is in memory, or a thread cannot be started. The
+    /// member cannot continue.
     pub(crate) fn replace(
         &mut self,
         load: impl FnOnce(i64) -> Result<(LoadedState, Persister), Fatal>,
@@ -273,13 +282,15 @@ impl Store {
         let (mut loaded, persister) = match load(state.memory.loading_max()) {
             Ok(loaded) => loaded,
             Err(fatal) => {
-                // Readers must not go on before the caller has ended the process.
+                // The lock is never released, so that readers stay blocked until the caller has
+                // ended the process.
                 std::mem::forget(loading);
                 return Err(fatal);
             }
         };
         let old = {
-            // A reader that holds the index lock sees one state with everything that belongs to it.
+            // The parts are swapped under the index lock, so a reader that holds that lock sees all
+            // parts of the same state.
             let mut index = state.index.write();
             loaded.announce_to(&state.memory);
             std::mem::swap(&mut *index, &mut loaded.index);
@@ -289,16 +300,17 @@ impl Store {
             state.tokens.carry_over(&auth, &loaded.auth);
             std::mem::swap(&mut *auth, &mut loaded.auth);
             drop(auth);
-            // Before the persister: a reader that misses a row in the new persister must find out
-            // that the row is compacted.
+            // The compaction revision is updated before the persister is replaced. A reader that
+            // misses a row in the new persister must then find that the row is compacted.
             state.compaction.restart(loaded.scheduled, loaded.finished);
             let old = std::mem::replace(&mut *state.persister.write(), Arc::new(persister));
             old.retire(loaded.applied, loaded.revision, loaded.finished);
-            // Whoever sees the new position must know that it has skipped entries.
+            // `installed` is set first, so that a reader that sees the new applied position can
+            // also see that entries were skipped.
             *state.installed.write() = loaded.installed;
             *state.applied.write() = loaded.applied;
             *state.chains.write() = HashChainHistory::new(loaded.chain, loaded.applied.index);
-            // Last, because it wakes watchers, which then read the history.
+            // The feed is restarted last, because that wakes watchers, which then read the history.
             state.feed.restart(loaded.revision);
             let _leases = state.leases.write();
             state.is_loading.store(false, Ordering::Relaxed);
@@ -318,13 +330,13 @@ impl Store {
         Ok(())
     }
 
-    /// Frees memory and files on a separate thread, since it may take long. Each such thread ends
-    /// after the previous one.
+    /// Runs `free` on a separate thread, because freeing memory and files may take a long time.
+    /// Each such thread joins the previous thread before it ends.
     fn free_in_background(&mut self, free: impl FnOnce() + Send + 'static) -> Result<(), Fatal> {
         let earlier = self.retiring.take();
         let thread = std::thread::Builder::new().name("state-retire".into()).spawn(move || {
             free();
-            // The panic hook has already reported a panic of that thread.
+            // If the earlier thread panicked, the panic hook has already reported it.
             let _ = earlier.map(JoinHandle::join);
         });
         let thread = thread.map_err(|error| Fatal(format!("cannot start a thread: {error}")))?;
@@ -362,8 +374,8 @@ impl Store {
         }
         self.join_retiring();
         if let Some(compactor) = self.compactor.take() {
-            // First, because the compaction thread may wait for the persister, which may wait for
-            // disk space.
+            // The persister is shut down first, because the compaction thread may be waiting for
+            // the persister, which may be waiting for disk space.
             self.state.persister().shutdown();
             if compactor.join().is_err() {
                 tracing::error!("the compaction thread panicked");
@@ -378,7 +390,8 @@ impl Drop for Store {
     }
 }
 
-/// Puts a loaded state into service and resumes an unfinished compaction.
+/// Builds the store and its reader from a loaded state, starts the background threads, and resumes
+/// an unfinished compaction.
 ///
 /// # Errors
 /// The compaction thread cannot be started.
@@ -465,7 +478,8 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// Otherwise a member with a full disk would not stop.
+    /// If closing the store waited for the blocked compaction, a member with a full disk could not
+    /// stop.
     #[test]
     fn a_store_on_a_full_disk_can_be_closed_during_a_compaction() {
         let temp = tempfile::tempdir().expect("a directory");
@@ -480,7 +494,8 @@ mod tests {
             synchronous: false,
             state_dir: Some(state_dir.clone()),
         };
-        // Every checkpoint after the first one seems to need more space than any disk has.
+        // The backend reports a huge flush size, so every checkpoint after the first one appears to
+        // need more space than any disk has.
         let backend = Box::new(FaultyBackend::default());
         backend.flushes_write(u64::MAX / 2);
         let persister =

@@ -58,7 +58,7 @@ pub struct StreamChunk {
     /// The next keys in key order. Within the chunk they are sorted by the sort target of the
     /// request.
     pub kvs: Vec<KeyValue>,
-    /// This is the last chunk.
+    /// True if this is the last chunk of the range.
     pub is_last: bool,
 }
 
@@ -78,10 +78,11 @@ impl StreamedRange {
         self.more
     }
 
-    /// About the bytes of the chunk that [`StreamedRange::next_chunk_within`] would return.
+    /// Estimates the size in bytes of the chunk that [`StreamedRange::next_chunk_within`] would
+    /// return.
     ///
     /// # Errors
-    /// As there.
+    /// As [`StreamedRange::next_chunk_within`].
     pub fn next_bytes(&self, bytes: usize) -> Result<usize, Error> {
         let mut walk = self.walk.clone();
         let mut found = Vec::new();
@@ -96,8 +97,9 @@ impl StreamedRange {
         Ok(total)
     }
 
-    /// The next chunk of up to `keys` keys (at least one), which also ends with the row that uses up
-    /// `bytes`. May read the disk and block. Returns empty chunks after the last one.
+    /// Returns the next chunk, with up to `keys` keys but at least one. The chunk also ends with
+    /// the first row that brings its size to `bytes`. May read the disk and block. After the last
+    /// chunk, further calls return empty chunks.
     ///
     /// # Errors
     /// `Compacted` if a compaction has passed the revision; `Stopped` if this member is failing.

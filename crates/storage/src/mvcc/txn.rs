@@ -18,7 +18,8 @@ use super::state::{RequestError, State, count};
 use super::walk::{FoundRow, KeyWalk, find_row};
 use super::write::{CommandWriter, Put};
 
-/// The selected branch, and the choices of the transactions nested in it, in order.
+/// The branch that the compares of a transaction have selected, and the selected branches of its
+/// nested transactions, in order.
 pub(crate) struct SelectedBranch {
     pub(super) succeeded: bool,
     nested: Vec<SelectedBranch>,
@@ -31,15 +32,17 @@ impl SelectedBranch {
         if self.succeeded { &txn.success } else { &txn.failure }
     }
 
-    /// Counts for the metrics as etcd does: each compare is a range, and a transaction counts only if this
-    /// member runs several operations of it. It runs ranges only if somebody reads the reply.
+    /// Updates the metrics as etcd does: each compare counts as a range, and the transaction is
+    /// counted only if this member runs more than one of its operations. This member runs the range
+    /// operations only if a client waits for the reply.
     pub(super) fn count(&self, state: &State, txn: &TxnRequest, is_awaited: bool) {
         if self.count_operations(state, txn, is_awaited) > 1 {
             count(&state.counters.txns, 1);
         }
     }
 
-    /// The same for one that only reads, whose compares etcd counts among its operations.
+    /// Like `count`, but for a read-only transaction, for which etcd also counts the compares as
+    /// operations.
     pub(super) fn count_read(&self, state: &State, txn: &TxnRequest) {
         if self.count_operations(state, txn, true) as u64 + self.compares > 1 {
             count(&state.counters.txns, 1);
@@ -188,8 +191,8 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// Only revision 0 is exempt: like etcd, this compares a negative revision with the compaction
-/// revision.
+/// Checks that the revision of a range operation is neither compacted nor in the future. Only
+/// revision 0 is exempt: as in etcd, a negative revision is compared with the compaction revision.
 fn check_range(state: &State, request: &RangeRequest, revision: i64) -> Result<(), Error> {
     match request.revision {
         0 => Ok(()),
@@ -211,7 +214,7 @@ pub(crate) fn check_ignore_flags(
     Ok(())
 }
 
-/// The lease of a put must exist.
+/// Checks that the lease of a put exists, if the put has a lease.
 pub(crate) fn check_lease(state: &State, request: &PutRequest) -> Result<(), Error> {
     if request.lease != 0 && !state.loaded_leases().contains(request.lease) {
         return Err(Error::LeaseNotFound);
@@ -279,7 +282,7 @@ pub(crate) fn put(
     Ok(PutResponse { header: None, prev_kv })
 }
 
-/// Runs a deletion.
+/// Runs a `DeleteRange` request.
 pub(crate) fn delete_range(
     writer: &mut CommandWriter<'_>,
     request: &DeleteRangeRequest,

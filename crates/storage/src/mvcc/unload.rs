@@ -1,5 +1,6 @@
-//! Takes the oldest values out of memory while keys and values need more than their limit. Only the
-//! values of rows that a checkpoint has can go; they are read from disk when they are needed.
+//! Evicts the oldest values from memory while keys and values exceed their memory limit. A value
+//! can be evicted only after a checkpoint has written its row. Evicted values are read from disk
+//! when they are needed.
 
 use std::time::{Duration, Instant};
 
@@ -7,26 +8,29 @@ use super::locate::Locator;
 use super::scrub::Scrubber;
 use super::state::State;
 
-/// Time between two looks at the memory. At full speed, a member writes some megabytes meanwhile.
+/// Interval between two checks of the memory usage. At full speed, a member writes a few megabytes
+/// in this time.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
-/// The same while no entry is applied.
+/// Interval between two checks of the memory usage while no log entries are being applied.
 const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
-/// A row leaves the cache after one to two such times without a read.
+/// A cached row is evicted after it has not been read for one to two of these intervals.
 const CACHE_AGE: Duration = Duration::from_secs(10);
-/// Each time, this part of the limit becomes free, so that not every write costs a walk over all
-/// keys.
+/// Each eviction goes below the memory limit by the limit divided by this number, so that not every
+/// write causes a walk over all keys.
 const FREED_PART: i64 = 16;
 
-/// If a walk has not freed enough, the next one comes after this number of checks, unless the memory
-/// grows much until then: perhaps a checkpoint has more values by then, but perhaps only keys are left.
+/// Number of checks that are skipped after a walk has failed to free enough memory, unless the
+/// memory grows substantially in the meantime. A later checkpoint may make more values evictable,
+/// but it is also possible that only keys are left, so that another walk would free nothing.
 const CHECKS_SKIPPED: u32 = 25;
 
-/// Walks over the blocks of the index.
+/// Evicts values by walking over the blocks of the index, and runs the locator and the scrubber.
 #[derive(Default)]
 pub(crate) struct Unloader {
     /// The block where the next walk begins.
     next_block: usize,
-    /// Number of checks that do nothing, while the memory is not above `skip_up_to`.
+    /// Number of upcoming checks that are skipped, as long as the memory does not exceed
+    /// `skip_up_to`.
     skips: u32,
     skip_up_to: i64,
     scratch: Vec<u8>,
@@ -35,12 +39,13 @@ pub(crate) struct Unloader {
 }
 
 impl Unloader {
-    /// Returns whether more may be due.
+    /// Runs one step of the locator and one of the scrubber. Returns true if either may have more
+    /// work.
     fn step(&mut self, state: &State) -> bool {
         self.locator.step(state) | self.scrubber.step(state)
     }
 
-    /// Runs until told to stop.
+    /// Runs the background loop until the store shuts down.
     pub(crate) fn run(mut self, state: &State) {
         let mut looked = Instant::now();
         let mut aged = Instant::now();
@@ -49,11 +54,13 @@ impl Unloader {
             let start = Instant::now();
             let has_more = self.step(state);
             let before = applied.replace(*state.applied.read());
-            // A member that is near its limit must see the first second of a burst.
+            // The longer idle interval is used only below half of the limit. A member that is
+            // closer to its limit must react within the first second of a burst of writes.
             let is_idle =
                 before == applied && state.index.read().memory() < state.memory.index_max() / 2;
             let interval = if is_idle { IDLE_CHECK_EVERY } else { CHECK_EVERY };
-            // Half of the time is left to the reads of clients.
+            // While work remains, the thread pauses as long as the step took, which leaves half of
+            // the time to client reads.
             let pause = if has_more { start.elapsed() } else { interval };
             if !state.memory.pause(pause) {
                 return;
@@ -69,7 +76,7 @@ impl Unloader {
         }
     }
 
-    /// Does all that is due, for a simulation.
+    /// Runs all pending work synchronously. A simulation calls this instead of starting the thread.
     pub(crate) fn work(&mut self, state: &State) {
         while self.step(state) {}
         self.unload(state);
@@ -77,7 +84,7 @@ impl Unloader {
 
     /// Frees memory if keys and values need too much.
     fn unload(&mut self, state: &State) {
-        // A compaction changes them, too.
+        // The costs are recomputed here because compactions change them too, not only writes.
         state.count_costs();
         let max = state.memory.index_max();
         let memory = state.index.read().memory();
@@ -97,11 +104,13 @@ impl Unloader {
             (index.revision_to_free(memory - target, keeps_addresses), index.block_count())
         };
         state.memory.set_exceeded();
-        // One step more than there are blocks, because one finds the end and goes back to the first.
+        // The loop has one more iteration than there are blocks, because one iteration only wraps
+        // around from the last block to the first.
         for _ in 0..=blocks {
-            // Held for one block, so that other threads wait only for microseconds.
+            // The lock is held for only one block, so that other threads wait only for
+            // microseconds.
             let mut index = state.index.write();
-            // Belongs to this index, because the lock is held.
+            // The index lock is held, so the persister belongs to the same state as the index.
             let until = state.persister().durable_revision().min(newest);
             let is_block =
                 index.unload_block(self.next_block, until, keeps_addresses, &mut self.scratch);
@@ -119,7 +128,7 @@ impl Unloader {
     }
 }
 
-/// The memory that the index has after unloading.
+/// Returns the memory usage to which an eviction reduces an index with the limit `max`.
 fn target(max: i64) -> i64 {
     max - max / FREED_PART
 }

@@ -1,5 +1,6 @@
-//! What fills the store: keys, bytes and revisions by prefix, and the largest keys. The index reports
-//! each row that comes or goes, so the figures are exact without a scan. Nothing here is stored.
+//! Usage statistics of the store: keys, bytes and revisions by key prefix, and the largest keys.
+//! The index reports each row that is added or removed, so the statistics are exact without a scan.
+//! They are kept only in memory.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -8,22 +9,25 @@ use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 
-/// Most groups with figures of their own. The keys of further ones count for their kind only.
+/// Maximum number of groups with their own statistics. The keys of further groups are counted under
+/// their kind only.
 const GROUPS_MAX: usize = 32_768;
-/// Most kinds with such keys. The keys of further ones count without a prefix.
+/// Maximum number of kinds that collect the keys of groups beyond `GROUPS_MAX`. The keys of further
+/// kinds are counted without a prefix.
 const KINDS_MAX: usize = 1024;
-/// Longest prefix. Unit: bytes.
+/// Maximum length of a prefix for which statistics are kept. Unit: bytes.
 const PREFIX_MAX: usize = 256;
-/// Number of the largest keys that are known.
+/// Maximum length of the list of the largest keys.
 const LARGEST_MAX: usize = 128;
-/// Longer keys are not listed among the largest ones. Unit: bytes.
+/// Keys that are longer than this are left out of the list of the largest keys. Unit: bytes.
 const LISTED_KEY_MAX: usize = 4096;
 
-/// Where Kubernetes and OpenShift keep their objects.
+/// The key prefixes under which Kubernetes and OpenShift store their objects.
 const KUBERNETES_ROOTS: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
 
-/// The kind and the group of a key, which are two of its prefixes. For Kubernetes they end after the
-/// resource and after the namespace, otherwise after the first and the second folder.
+/// Returns two prefixes of a key, its kind and its group. For a Kubernetes key, the kind ends after
+/// the resource and the group ends after the namespace. For other keys, they end after the first
+/// and the second path segment.
 #[must_use]
 pub fn kind_and_group(key: &[u8]) -> (&[u8], &[u8]) {
     let key = &key[..key.len().min(PREFIX_MAX)];
@@ -43,18 +47,20 @@ pub fn kind_and_group(key: &[u8]) -> (&[u8], &[u8]) {
     (&key[..kind], &key[..folder_end(kind)])
 }
 
-/// What the keys of a prefix hold. The size of a revision is that of its encoded `KeyValue`.
+/// Usage statistics for the keys with one prefix. The size of a revision is the size of its encoded
+/// `KeyValue`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
-    /// Keys that exist.
+    /// Number of keys that currently exist.
     pub keys: i64,
-    /// Size of their newest revisions.
+    /// Total size of the newest revisions of the existing keys.
     pub bytes: i64,
-    /// Revisions that no compaction has removed, deletions included.
+    /// Number of revisions that no compaction has removed, including tombstones.
     pub revisions: i64,
-    /// Size of these revisions.
+    /// Total size of the revisions that no compaction has removed.
     pub history_bytes: i64,
-    /// Revisions that were ever counted. Only the difference of two readings has a meaning.
+    /// Number of revisions that were ever recorded. Only the difference between two readings is
+    /// meaningful.
     pub writes: i64,
 }
 
@@ -68,22 +74,24 @@ impl AddAssign for Figures {
     }
 }
 
-/// The figures of a store. A key counts in exactly one place as long as it has a revision.
+/// The usage statistics of a store. As long as a key has a revision, it is counted in exactly one
+/// bucket: that of its group, that of its kind, or `others`.
 #[derive(Clone, Debug, Default)]
 pub struct Usage {
     groups: ByPrefix,
-    /// By kind, the keys whose group found no room.
+    /// Statistics by kind for the keys whose group did not fit into `groups`.
     ungrouped: ByPrefix,
-    /// The keys whose kind found no room either.
+    /// Statistics for the keys that fit into neither `groups` nor `ungrouped`.
     others: Figures,
     total: Figures,
     largest: HashMap<Arc<[u8]>, u32, RandomState>,
-    /// No key in `largest` is smaller.
+    /// A lower bound for the sizes in `largest`.
     largest_min: u32,
 }
 
 impl Usage {
-    /// Counts a new revision of `size` bytes. `replaced` is the size of the key before, if it existed.
+    /// Counts a new revision of `size` bytes. `replaced` is the size of the key's previous
+    /// revision, if the key existed.
     pub fn record(&mut self, key: &[u8], size: u32, is_put: bool, replaced: Option<u32>) {
         let change = Figures {
             keys: i64::from(is_put) - i64::from(replaced.is_some()),
@@ -102,7 +110,7 @@ impl Usage {
         }
     }
 
-    /// Counts revisions of a key that a compaction has removed.
+    /// Subtracts the revisions of a key that a compaction has removed.
     pub(super) fn forget(&mut self, key: &[u8], revisions: i64, bytes: i64) {
         self.add(
             key,
@@ -113,8 +121,8 @@ impl Usage {
     fn add(&mut self, key: &[u8], change: Figures) {
         self.total += change;
         let (kind, group) = kind_and_group(key);
-        // A wider place that is in use may have earlier revisions of this key, so no narrower one is
-        // opened beside it.
+        // A broader bucket that is in use may already count earlier revisions of this key, so no
+        // narrower bucket is created for the key.
         if self.groups.add_to(group, change) || self.ungrouped.add_to(kind, change) {
             return;
         }
@@ -139,20 +147,21 @@ impl Usage {
         }
     }
 
-    /// The figures of all keys.
+    /// Returns the usage statistics of all keys together.
     #[must_use]
     pub fn total(&self) -> Figures {
         self.total
     }
 
-    /// Prefixes with their figures, which add up to the total. A prefix may come twice.
+    /// Returns each prefix with its statistics, which add up to the total. A prefix may appear
+    /// twice.
     pub fn groups(&self) -> impl Iterator<Item = (&[u8], Figures)> {
         let named = self.groups.iter().chain(self.ungrouped.iter());
         let others = (self.others.revisions > 0).then_some((&[][..], self.others));
         named.chain(others)
     }
 
-    /// The figures of each kind, the largest history first.
+    /// Returns the statistics of each kind, sorted by descending size of the history.
     #[must_use]
     pub fn kinds(&self) -> Vec<(&[u8], Figures)> {
         let mut kinds = HashMap::<_, Figures>::new();
@@ -164,8 +173,9 @@ impl Usage {
         kinds
     }
 
-    /// The largest keys with their sizes, the largest first. When one of them goes, keys that are
-    /// written later compete for its place, but older ones do not.
+    /// Returns the largest keys with their sizes, in descending order of size. When a listed key is
+    /// deleted, only keys that are written later can take its place, so the list may miss older
+    /// keys.
     #[must_use]
     pub fn largest(&self) -> Vec<(&[u8], u32)> {
         let mut keys: Vec<_> = self.largest.iter().map(|(key, size)| (&key[..], *size)).collect();
@@ -174,8 +184,8 @@ impl Usage {
     }
 }
 
-/// Figures by prefix. A write finds them by 128 random bits that stand for the prefix, because comparing
-/// the prefix itself would wait for memory once more.
+/// Usage statistics by prefix. The table is keyed by a randomly seeded 128-bit hash of the prefix,
+/// because comparing the prefix itself would cost each write another CPU cache miss.
 #[derive(Clone, Debug, Default)]
 struct ByPrefix {
     hashers: [foldhash::quality::RandomState; 2],
@@ -202,7 +212,8 @@ impl ByPrefix {
         self.prefixes.insert(digest, prefix.into());
     }
 
-    /// Returns false if the table does not have the prefix.
+    /// Adds `change` to the statistics of a prefix. Returns false if the table does not contain the
+    /// prefix.
     fn add_to(&mut self, prefix: &[u8], change: Figures) -> bool {
         let digest = self.digest(prefix);
         let Some(figures) = self.figures.get_mut(&digest) else { return false };
@@ -238,7 +249,7 @@ mod tests {
         }
     }
 
-    /// Places become free while keys that had found none still exist.
+    /// Buckets become free here while keys that did not get a bucket of their own still exist.
     #[test]
     fn full_tables_stay_bounded_and_exact() {
         let mut usage = Usage::default();

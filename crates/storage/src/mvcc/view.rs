@@ -14,18 +14,19 @@ use crate::base::types::{Fatal, RevisionKey, Row};
 
 /// Number of rows read in one step.
 const SCAN_ROWS: usize = 1000;
-/// Number of bytes read in one step. Other reads of the disk wait for it.
+/// Number of bytes read in one step. Other reads of the disk have to wait for a step.
 const SCAN_BYTES: usize = 1 << 20;
-/// Pause before the next try for a view. On a full disk, an entry waits long for the persister.
+/// Pause before another attempt to take a view. On a full disk, a log entry can wait a long time
+/// for the persister.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// A consistent view of the state right after one log entry.
 pub struct StateView {
-    /// Everything but the rows.
+    /// All tables of the state other than the rows.
     pub tables: Tables,
     /// Newest revision in the view.
     pub revision: i64,
-    /// The history of the keys.
+    /// The rows of the view, which hold the history of the keys.
     pub rows: ViewRows,
 }
 
@@ -34,7 +35,8 @@ pub struct StateView {
 pub struct ViewRows {
     persister: Arc<Persister>,
     revision: i64,
-    /// The revision of an empty row that is added to the others, for members that run etcd.
+    /// The revision of etcd's marker row, if the view is for a member that runs etcd. An empty row
+    /// with this revision is inserted among the stored rows.
     pub(crate) marker: Option<i64>,
     /// Rows on disk that are not part of the view, in order.
     left_out: Arc<Vec<RevisionKey>>,
@@ -42,7 +44,7 @@ pub struct ViewRows {
 }
 
 impl StateView {
-    /// The state including everything applied so far.
+    /// Takes a view of the state that includes everything applied so far.
     pub(crate) fn of(state: &State) -> Result<Self, Fatal> {
         loop {
             let persister = state.persister();
@@ -55,35 +57,41 @@ impl StateView {
         }
     }
 
-    /// The same for a file that etcd reads, without the rows that an unfinished compaction has yet to
-    /// remove. While another view holds the old rows of a key, later ones go, so its history has a gap.
-    /// etcd takes the version of a key from its first row and counts on, and would be wrong after a gap.
+    /// Like [`Self::of`], but for a file that etcd will read. The view omits the rows that an
+    /// unfinished compaction has yet to remove. While another view keeps the old rows of a key on
+    /// disk, the compaction can still remove later rows of that key, which leaves a gap in its
+    /// history. etcd takes the version of a key from its first row and increments it for each
+    /// further row, so it would compute a wrong version after a gap.
     pub(crate) fn for_etcd(state: &Arc<State>) -> Result<Self, Fatal> {
         Ok(Self::pinned_for_etcd(state)?.0)
     }
 
-    /// As [`Self::for_etcd`], with a pin of the view's revision unless a compaction has overtaken it.
+    /// Like [`Self::for_etcd`], but also returns a pin of the view's revision, unless that revision
+    /// has already been compacted.
     pub(crate) fn pinned_for_etcd(
         state: &Arc<State>,
     ) -> Result<(Self, Option<RevisionPin>), Fatal> {
         loop {
-            // The pin keeps what the index knows of this compaction and of later ones.
+            // The pin stops later compactions from removing index entries that are needed below to
+            // find the superseded rows.
             let pinned = state.compaction.compacted();
             let Ok(_pin) = RevisionPin::new(state.clone(), pinned) else { continue };
             let mut view = Self::of(state)?;
-            // It comes before the scan, which may take longer than the time between two compactions.
+            // The view's revision is pinned before the scan, because the scan may take longer than
+            // the time between two compactions.
             let pin = RevisionPin::new(state.clone(), view.revision).ok();
             let Tables { scheduled_compaction, finished_compaction, .. } = view.tables;
             let unfinished = scheduled_compaction.filter(|at| Some(*at) > finished_compaction);
             let Some(compacted) = unfinished else { return Ok((view, pin)) };
-            // The entry of the pinned compaction may be on its way to the persister.
+            // The log entry of the pinned compaction may not have reached the persister yet.
             if compacted < pinned {
                 std::thread::sleep(RETRY_PAUSE);
                 continue;
             }
             view.rows.left_out = Arc::new(view.rows.superseded(state, compacted)?);
             view.rows.guard = Arc::new(view.rows.guard.except(view.rows.left_out.clone()));
-            // The index of a state that has replaced this one says nothing about these rows.
+            // If a snapshot has replaced the state, the scan has used an index that does not
+            // describe these rows, and must be retried.
             let _index = state.loaded_index();
             if Arc::ptr_eq(&view.rows.persister, &state.persister()) {
                 return Ok((view, pin));
@@ -108,7 +116,8 @@ impl ViewRows {
         Self { persister, revision, marker: None, left_out: Arc::default(), guard }
     }
 
-    /// The rows before a pinned revision that no read at it returns.
+    /// Returns the rows before the pinned `revision` that are not visible to a read at that
+    /// revision.
     fn superseded(&self, state: &State, revision: i64) -> Result<Vec<RevisionKey>, Fatal> {
         let mut found = Vec::new();
         Self { revision: revision - 1, ..self.clone() }.for_each(|rows| {
@@ -119,7 +128,8 @@ impl ViewRows {
         Ok(found)
     }
 
-    /// The next rows from a revision key on; empty = no more.
+    /// Returns the next batch of rows, starting at the revision key `from`. An empty batch means
+    /// that there are no more rows.
     pub fn next(&self, mut from: RevisionKey) -> Result<Vec<Row>, Fatal> {
         loop {
             let (mut rows, _) = self.next_with(from, false)?;
@@ -136,7 +146,9 @@ impl ViewRows {
         self.left_out.binary_search(&row.key).is_err()
     }
 
-    /// As [`Self::next`] with nothing left out. Rows that come in their compressed form lack their values.
+    /// Like [`Self::next`], but does not omit the rows in `left_out`. With `wants_compressed`, a
+    /// compressed row is returned without its value, and its compressed form is returned
+    /// separately.
     pub(crate) fn next_with(
         &self,
         from: RevisionKey,
@@ -187,7 +199,7 @@ impl ViewRows {
     }
 }
 
-/// The first possible revision key after a row.
+/// Returns the smallest revision key that is greater than `key`.
 pub fn next_revision_key(key: RevisionKey) -> RevisionKey {
     RevisionKey { main: key.main, sub: key.sub + 1 }
 }

@@ -16,16 +16,19 @@ use crate::base::handle::Wait;
 use crate::base::row::{self, RowFields};
 use crate::base::types::{Delta, Fatal, FeedEvent, MetaChange, RevisionKey, Row};
 
-/// Memory of a queued row without its bytes. Unit: bytes.
+/// Memory overhead of a row in the persister's queue, in addition to its length. Unit: bytes.
 const ROW_COST: usize = 96;
-/// A command takes about so much of the values that it replaces from the page cache, for watchers. These
-/// read the others themselves. Unit: bytes.
+/// A command reads about this many bytes of the values that it replaces from the page cache, to
+/// provide `prev_kv` in watch events. Watchers read any further previous values themselves.
+/// Unit: bytes.
 const UNCOMPRESSED_MAX: usize = 1 << 20;
 
-/// An event takes about 400 bytes, so one revision in the feed takes up to a tenth of the memory for keys.
+/// A revision in the feed may have one event for this many bytes of the memory limit for keys. An
+/// event takes about 400 bytes, so one revision takes at most a tenth of that limit.
 const KEY_BYTES_PER_EVENT: i64 = 4096;
 const EVENTS_MIN: i64 = 16_384;
-/// An entry goes to the persister in parts of at most so many rows, and about so many bytes.
+/// A log entry is passed to the persister in parts of at most `PART_ROWS` rows and about
+/// `PART_BYTES` bytes.
 const PART_ROWS: usize = 4096;
 const PART_BYTES: usize = 16 << 20;
 
@@ -33,23 +36,25 @@ const PART_BYTES: usize = 16 << 20;
 pub(crate) struct Put<'a> {
     pub(crate) value: Option<&'a [u8]>,
     pub(crate) lease: Option<i64>,
-    /// The client wants to know the key as it was before.
+    /// True if the client has requested the previous key-value pair.
     pub(crate) wants_prev: bool,
 }
 
-/// A key before a change.
+/// The state of a key before a change.
 #[derive(Default)]
 struct Previous {
-    /// `None` if the key does not exist.
+    /// The previous key-value pair, or `None` if the key did not exist.
     kv: Option<KeyValue>,
-    /// The value in `kv` is missing, because it is not loaded, and the change does not need it.
+    /// True if `kv` lacks its value, because the value is not loaded and the change does not need
+    /// it.
     lacks_value: bool,
-    /// This command has already changed the key.
+    /// True if the current command has already changed the key.
     is_changed_again: bool,
 }
 
 impl Previous {
-    /// The key with its value; also `None` if the value is missing.
+    /// Returns the previous key-value pair, or `None` if the key did not exist or its value was not
+    /// read.
     fn whole(self) -> Option<KeyValue> {
         self.kv.filter(|_| !self.lacks_value)
     }
@@ -61,13 +66,14 @@ pub(crate) struct CommandWriter<'a> {
     pub(crate) state: &'a State,
     pub(crate) delta: &'a mut Delta,
     scratch: &'a mut Vec<u8>,
-    /// Somebody reads the reply.
+    /// True if a client of this member waits for the reply to the command.
     pub(crate) is_awaited: bool,
     /// Store revision before the command.
     revision_before: i64,
-    /// Number of changes so far.
+    /// Number of puts and deletes that the command has made so far.
     changes: i64,
-    /// See `UNCOMPRESSED_MAX`.
+    /// Number of bytes of previous values that this command has read from the page cache. See
+    /// `UNCOMPRESSED_MAX`.
     uncompressed: usize,
 }
 
@@ -89,7 +95,8 @@ impl<'a> CommandWriter<'a> {
         }
     }
 
-    /// The current revision: the new one as soon as the command has changed something.
+    /// Returns the revision that the command currently sees. This is the new revision once the
+    /// command has changed a key, and the previous store revision until then.
     pub(crate) fn revision(&self) -> i64 {
         self.revision_before + i64::from(self.changes > 0)
     }
@@ -115,17 +122,20 @@ impl<'a> CommandWriter<'a> {
         Ok(self.state.feed.publish())
     }
 
-    /// Moves the store to a higher revision without changing a key, and compacts all earlier revisions.
+    /// Moves the store to a higher revision without changing a key, and compacts all earlier
+    /// revisions.
     pub(crate) fn jump_to(&mut self, revision: i64) {
         let _readers_wait = self.state.index.write();
         self.delta.meta.push(MetaChange::ScheduledCompaction(revision));
-        // First, so that a reader that misses an event in the feed finds its revision compacted.
+        // The compaction is scheduled before the feed is emptied, so that a reader that misses an
+        // event in the feed finds its revision compacted.
         self.state.compaction.schedule_jump(revision);
         self.state.feed.restart(revision);
         self.revision_before = revision;
     }
 
-    /// Writes a mark into the table of data directories. An empty value removes the mark.
+    /// Writes a mark, which is a cluster-wide value that is stored under a reserved member id in
+    /// the table of storage UUIDs. An empty value removes the mark.
     pub(crate) fn set_mark(&mut self, mark: u64, value: &[u8]) {
         let value = Bytes::copy_from_slice(value);
         let uuids = &mut self.state.cluster.write().uuids;
@@ -136,7 +146,7 @@ impl<'a> CommandWriter<'a> {
         self.delta.meta.push(MetaChange::MemberUuid(mark, value));
     }
 
-    /// Puts a key. Returns its previous state if that is wanted.
+    /// Puts a key. Returns the previous key-value pair if `put` requests it.
     pub(crate) fn put(
         &mut self,
         key: &[u8],
@@ -173,8 +183,8 @@ impl<'a> CommandWriter<'a> {
         Ok(prev_kv.filter(|_| put.wants_prev))
     }
 
-    /// Deletes a key. Returns whether it existed. Adds its previous state to `prev_kvs`, if there is
-    /// such a list.
+    /// Deletes a key, and returns whether it existed. If `prev_kvs` is given, the previous
+    /// key-value pair is appended to it.
     pub(crate) fn delete(
         &mut self,
         key: &[u8],
@@ -242,7 +252,8 @@ impl<'a> CommandWriter<'a> {
             self.delete(&key, None)?;
             last = Some(key);
         }
-        // etcd deletes these keys one by one, in one transaction.
+        // The metrics follow etcd, which deletes the keys of a lease one by one in a single
+        // transaction.
         count(&self.state.counters.deletes, self.changes.cast_unsigned());
         count(&self.state.counters.txns, u64::from(self.changes > 1));
         self.state.leases.write().remove(lease);
@@ -253,8 +264,9 @@ impl<'a> CommandWriter<'a> {
         RevisionKey { main: self.revision_before + 1, sub: self.changes }
     }
 
-    /// Locks the index for the change of a key. Also returns where the change belongs, and what the
-    /// key is before it. Reads a value from disk only if the change needs it, and without the lock.
+    /// Locks the index for a change of a key. Returns the lock guard, the position of the key in
+    /// the index, and the previous state of the key. The previous value is read from disk only if
+    /// the change needs it, and the lock is released during that read.
     fn look_up(
         &mut self,
         key: &[u8],
@@ -300,7 +312,8 @@ impl<'a> CommandWriter<'a> {
         let overflows = self.changes == self.events_max();
         if overflows || self.delta.rows.len() >= PART_ROWS || self.delta.bytes >= PART_BYTES {
             self.pass_on(self.revision_before)?;
-            // Otherwise the feed would keep all revisions of an entry, such as the ends of many leases.
+            // This lets the feed drop the earlier revisions of the current log entry. Otherwise it
+            // would have to keep all of them, for example when one entry revokes many leases.
             self.state.feed.hand_over(self.revision_before);
         }
         if overflows {
@@ -310,18 +323,19 @@ impl<'a> CommandWriter<'a> {
         Ok(())
     }
 
-    /// Gives the persister the rows so far, after which it has all rows up to revision `complete`.
+    /// Passes the rows that have been collected so far to the persister, which then has all rows up
+    /// to revision `complete`.
     fn pass_on(&mut self, complete: i64) -> Result<(), Fatal> {
         let rows = std::mem::take(&mut self.delta.rows);
         let bytes = std::mem::take(&mut self.delta.bytes);
         self.delta.earlier_rows += rows.len();
         let part = Delta { id: self.delta.id, rows, bytes, is_part: true, ..Delta::default() };
-        // The push may block.
+        // Watchers are woken first, because the push may block.
         self.state.feed.announce();
         self.state.persister().push_up_to(part, complete)
     }
 
-    /// A revision with so many changes stays out of the feed.
+    /// Returns the number of changes at which a revision becomes too large for the feed.
     fn events_max(&self) -> i64 {
         (self.state.memory.keys_max / KEY_BYTES_PER_EVENT).max(EVENTS_MIN)
     }

@@ -30,12 +30,14 @@ struct PermissionCheck<'a> {
     writable: RefCell<BTreeSet<i64>>,
 }
 
-/// Whether the user may send such a command at all. Checked before alarms, as in etcd.
+/// Checks whether the user may send this kind of command at all. As in etcd, this check runs before
+/// the check for alarms.
 pub(crate) fn check_command(state: &State, auth_info: &AuthInfo, op: &Op) -> Result<(), Error> {
     check_permission(state, auth_info, |check| check.command(op))
 }
 
-/// Whether the user may access all keys of a command. Checked after alarms.
+/// Checks whether the user may access all keys of a command. This check runs after the check for
+/// alarms.
 pub(crate) fn check_keys(state: &State, auth_info: &AuthInfo, op: &Op) -> Result<(), Error> {
     check_permission(state, auth_info, |check| check.keys_of_command(op))
 }
@@ -77,7 +79,7 @@ impl PermissionCheck<'_> {
             | Op::RoleDelete(_)
             | Op::RoleGrantPermission(_)
             | Op::RoleRevokePermission(_) => self.require_root(),
-            // Clients cannot send these.
+            // Clients cannot send these commands.
             Op::LeaseCheckpoint(_)
             | Op::MembersChange(_)
             | Op::MemberPublish(_)
@@ -97,7 +99,7 @@ impl PermissionCheck<'_> {
         }
     }
 
-    /// Any authenticated user.
+    /// Fails unless the client is authenticated as some user.
     fn require_user(&self) -> Result<(), Error> {
         let is_nobody = self.auth_info.user.is_empty() && self.auth_info.auth_revision == 0;
         if is_nobody { Err(Error::UserEmpty) } else { Ok(()) }
@@ -187,8 +189,8 @@ impl PermissionCheck<'_> {
     }
 }
 
-/// Information about users and roles, and permission checks for reads. `AuthInfo` identifies the
-/// client, as in a command.
+/// Queries about users and roles, and permission checks for reads. `AuthInfo` identifies the
+/// client, as it does in a command.
 impl Reader {
     /// Whether authentication is enabled.
     pub fn is_auth_enabled(&self) -> bool {
@@ -201,7 +203,7 @@ impl Reader {
         self.state.auth.read().revision
     }
 
-    /// A user, including the password hash.
+    /// Returns the user with this name, including the password hash.
     ///
     /// # Errors
     /// `UserNotFound`.

@@ -42,8 +42,8 @@ pub(crate) fn apply(state: &State, delta: &mut Delta, op: &Op) -> Result<Reply, 
 }
 
 /// Gives a user a token that every member accepts. The token ends with the index of its log entry.
-/// A member that does not know a token can tell from the index whether it still has to apply that
-/// entry.
+/// A member that receives an unknown token can use this index to check whether it still has to
+/// apply that entry.
 fn log_in(state: &State, delta: &Delta, login: &Login) -> String {
     let token = format!("{}.{}", login.token, delta.id.index);
     state.tokens.add(token.clone(), login.user.clone());

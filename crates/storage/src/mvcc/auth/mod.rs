@@ -1,7 +1,7 @@
 //! Users, roles and permissions as recorded in the log. The proposing member has already hashed the
-//! passwords, so applying the `commands` that change them is deterministic and fast. `check`
-//! decides whether a request is allowed. `tokens` holds the tokens, which are not part of the
-//! state.
+//! passwords, so applying the `commands` that change users is deterministic and fast. `check`
+//! decides whether a request is allowed. `tokens` holds the auth tokens, which are not part of the
+//! replicated state.
 
 pub(crate) mod check;
 pub(crate) mod commands;
@@ -43,7 +43,7 @@ impl Default for Auth {
     }
 }
 
-/// The name of a user or a role as a map key.
+/// Converts the name of a user or a role to the string that is used as its map key.
 pub(crate) fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
@@ -278,7 +278,8 @@ impl Auth {
             known.key == permission.key && known.range_end == permission.range_end
         };
         let all = &mut role.key_permission;
-        // etcd looks only at the first permission with this key, and otherwise adds one.
+        // etcd compares the range only with the first permission that has this key. If the range
+        // differs, etcd adds another permission.
         let candidates = all.iter_mut().filter(|known| known.key == permission.key);
         let candidates = candidates.take(if delta.rules == Rules::Etcd { 1 } else { usize::MAX });
         let same = Vec::from_iter(candidates.filter(|known| is_same(known)));
@@ -291,8 +292,9 @@ impl Auth {
         Ok(())
     }
 
-    /// Whether etcd may leave the role a right that this grant withdraws. Which of several permissions with the
-    /// same key it replaces depends on their order, and it sorts them unstably.
+    /// Whether this grant withdraws an access right that the role might keep on etcd. If a role has
+    /// several permissions with the same key, the one that etcd replaces depends on their order,
+    /// and etcd sorts them with an unstable sort.
     pub(crate) fn etcd_may_not_narrow(&self, request: &AuthRoleGrantPermissionRequest) -> bool {
         let (Some(role), Some(new)) = (self.roles.get(&request.name), &request.perm) else {
             return false;
@@ -340,7 +342,7 @@ fn has_no_password(user: &User) -> bool {
     user.options.unwrap_or_default() == UserAddOptions { no_password: true }
 }
 
-/// The password hash that the proposing member put into the request.
+/// Decodes the base64 password hash that the proposing member put into the request.
 fn hash_in(hashed: &str) -> Result<Bytes, Error> {
     STANDARD.decode(hashed).map(Bytes::from).map_err(|_| Error::NoPasswordUser)
 }

@@ -12,7 +12,8 @@ pub(crate) enum Access {
     Write,
 }
 
-/// Keys from `start` up to but excluding `end`; `None` = all keys from `start` on.
+/// The keys from `start` up to but excluding `end`. If `end` is `None`, the range has no upper
+/// bound.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct PermittedRange {
     start: Bytes,
@@ -37,8 +38,8 @@ pub(crate) fn is_valid_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && is_range
 }
 
-/// The end of a range in etcd's encoding: empty means a single key, and a zero byte means an open
-/// end.
+/// Converts a range end from etcd's encoding to an exclusive upper bound. An empty `range_end`
+/// selects a single key. A single zero byte means an open end, for which this returns `None`.
 fn end_of(key: &[u8], range_end: &[u8]) -> Option<Bytes> {
     if is_open(range_end) {
         None
@@ -68,7 +69,7 @@ fn merge(mut ranges: Vec<PermittedRange>) -> Vec<PermittedRange> {
         match merged.last_mut().filter(|last| last.reaches(&range.start)) {
             None => merged.push(range),
             Some(last) => {
-                // An open end (`None`) stays open.
+                // If either range has an open end (`None`), the merged range has an open end too.
                 let ends = last.end.take().zip(range.end);
                 last.end = ends.map(|(last_end, range_end)| last_end.max(range_end));
             }
@@ -78,7 +79,7 @@ fn merge(mut ranges: Vec<PermittedRange>) -> Vec<PermittedRange> {
 }
 
 impl Rights {
-    /// Combines permissions.
+    /// Builds the union of the given permissions.
     pub(crate) fn of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Self {
         let mut read = Vec::new();
         let mut write = Vec::new();
@@ -109,7 +110,8 @@ impl Rights {
         let after = ranges.partition_point(|range| range.start <= key);
         let Some(range) = after.checked_sub(1).map(|last| &ranges[last]) else { return false };
         let Some(end) = &range.end else { return true };
-        // An empty range, whose end is not after its start, is allowed if its start is, as in etcd.
+        // As in etcd, an empty range, whose end is not after its start, is allowed if its start key
+        // is allowed.
         key < end.as_ref() && end_of(key, range_end).is_some_and(|requested| requested <= *end)
     }
 }

@@ -1,6 +1,7 @@
-//! Simple tokens, by their text. They are not part of the state: a member forgets them when it
-//! restarts, and a snapshot brings none. Commands add and remove tokens. The caller passes the time,
-//! because applying commands must not depend on a clock.
+//! The table of simple auth tokens, keyed by the token string. Tokens are not part of the
+//! replicated state: a member loses them when it restarts, and a snapshot contains none. Commands
+//! add and remove tokens. The caller passes the current time, because applying commands must not
+//! depend on a clock.
 
 use std::collections::HashMap;
 
@@ -8,11 +9,12 @@ use parking_lot::Mutex;
 
 use super::Auth;
 
-/// Limit of stored tokens. Beyond it the least recently used one is dropped, and its user has to
-/// log in again.
+/// Maximum number of stored tokens. At this limit the least recently used token is evicted, and its
+/// user has to log in again.
 const TOKENS_MAX: usize = 100_000;
 
-/// The token was never used. Its lifetime starts at the next call of `expire`.
+/// Value of `last_used` for a token that was never used. The lifetime of such a token starts at the
+/// next call of `expire`.
 const NEVER_USED: u64 = u64::MAX;
 
 struct Token {
@@ -21,7 +23,7 @@ struct Token {
     last_used: u64,
 }
 
-/// All tokens.
+/// All simple auth tokens that this member accepts.
 #[derive(Default)]
 pub(crate) struct Tokens(Mutex<HashMap<String, Token>>);
 
@@ -45,7 +47,9 @@ impl Tokens {
         self.0.lock().clear();
     }
 
-    /// Drops the tokens that the commands between two states have removed.
+    /// Removes the tokens that become invalid when the auth state `old` is replaced by `new`: those
+    /// of users who were deleted or changed their password, or all tokens if authentication is now
+    /// disabled.
     pub(crate) fn carry_over(&self, old: &Auth, new: &Auth) {
         let is_unchanged = |name: &str| match (old.user(name), new.user(name)) {
             (Ok(old), Ok(new)) => old.password == new.password,
@@ -62,7 +66,7 @@ impl Tokens {
         Some(found.user.clone())
     }
 
-    /// Forgets tokens that were not used for `ttl` milliseconds.
+    /// Removes the tokens that have not been used for `ttl` milliseconds.
     pub(crate) fn expire(&self, now: u64, ttl: u64) {
         self.0.lock().retain(|_, token| {
             if token.last_used == NEVER_USED {

@@ -1,4 +1,4 @@
-//! What watchers read: the events of revisions, from the feed or the disk.
+//! The reads that serve watchers: the events of revisions, from the feed or from disk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,8 +21,9 @@ use crate::mvcc::walk::{find, read_row};
 const SCAN_ROWS: usize = 1000;
 
 impl Reader {
-    /// The history from a revision on: up to `max_revisions` revisions or about `max_bytes`, but at
-    /// least one revision if there is any. Reads the disk if the feed does not go back that far.
+    /// Returns the history starting at revision `from`: up to `max_revisions` revisions or about
+    /// `max_bytes`, but at least one revision if there is any. Reads the disk if the feed does not
+    /// go back that far.
     ///
     /// # Errors
     /// `Compacted` if `from` is below the compaction revision; `Stopped` if this member is failing.
@@ -39,8 +40,8 @@ impl Reader {
         Ok(changes)
     }
 
-    /// As [`Reader::changes`], but the disk is read only for the events whose keys are `wanted`. Other
-    /// events may be left out, and any event may lack its `prev_kv`.
+    /// As [`Reader::changes`], but the disk is read only for the events whose keys are `wanted`.
+    /// Other events may be left out, and any event may lack its `prev_kv`.
     ///
     /// # Errors
     /// As [`Reader::changes`].
@@ -54,8 +55,9 @@ impl Reader {
         self.changes_below(usize::MAX, from, max_revisions, max_bytes, wanted)
     }
 
-    /// As [`Reader::changes_of`], but a read of the disk ends before a huge revision, even if that is the
-    /// first one. [`Reader::pin_events`] reads such a revision.
+    /// Like [`Reader::changes_of`], but a read from disk stops before a revision that is too large
+    /// to hold in memory, even if the result is then empty. Use [`Reader::pin_events`] to read such
+    /// a revision in batches.
     ///
     /// # Errors
     /// As [`Reader::changes`].
@@ -94,7 +96,7 @@ impl Reader {
         Ok(Changes { batches, next, store_revision })
     }
 
-    /// Adds the previous values that are missing.
+    /// Fills in `prev_kv` for the events of the batch that lack it.
     fn complete(&self, batch: &mut Arc<RevisionEvents>) -> Result<(), RequestError> {
         let revision = batch.revision;
         if !batch.events.iter().any(FeedEvent::lacks_prev_kv) {
@@ -106,8 +108,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads the events of these revisions whose keys are wanted, and tells where the next read begins.
-    /// The persister has all of them.
+    /// Reads the events of these revisions whose keys pass `wanted` from the persister, which must
+    /// have received all of the revisions. Also returns the revision at which the next read begins.
     pub(in crate::mvcc) fn history(
         &self,
         revisions: Range<i64>,
@@ -155,7 +157,9 @@ impl Reader {
         Ok((batches.into_iter().map(Arc::new).collect(), next))
     }
 
-    /// The event of a row that may lack its value, for a read that begins at `from`.
+    /// Converts a row to its event, or returns `None` if its key does not pass `wanted`. If the
+    /// scan has skipped the value, the value is read here. `from` is the first revision of the
+    /// read, which is checked against compactions.
     pub(in crate::mvcc) fn event(
         &self,
         row: &Row,
@@ -186,8 +190,9 @@ impl Reader {
         }
     }
 
-    /// The key before a revision, which watchers of that revision get as `prev_kv`. `None` if the
-    /// key did not exist, that revision is compacted, or this member is failing. May read the disk.
+    /// Returns the key-value pair of a key just before a revision, which watchers of that revision
+    /// receive as `prev_kv`. Returns `None` if the key did not exist, the preceding revision is
+    /// compacted, or this member is failing. May read the disk.
     pub fn kv_before(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
         self.previous_value(key, revision).unwrap_or_else(|failure| {
             let error = client_error(failure);

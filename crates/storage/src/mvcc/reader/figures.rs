@@ -1,4 +1,4 @@
-//! What the quota and the metrics read: sizes, room and counters.
+//! The sizes, remaining capacities and counters that the quota and the metrics read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,8 +21,8 @@ impl Reader {
         Sizes { total: i64::try_from(on_disk).unwrap_or(i64::MAX), in_use }
     }
 
-    /// What counts against the quota: the files, without the space that compactions have freed in them, but
-    /// at least half of them. Unit: bytes.
+    /// Returns the size that counts against the quota: the size of the files without the space that
+    /// compactions have freed in them, but at least half the size of the files. Unit: bytes.
     pub fn charged_bytes(&self) -> i64 {
         let Sizes { total, in_use } = self.sizes();
         let unused = self.state.persister().footprint().unused_bytes.cast_signed();
@@ -41,19 +41,20 @@ impl Reader {
         !self.state.memory.is_partial() || self.state.index.read().unloaded() == 0
     }
 
-    /// How much of its room is taken by what cannot leave memory: keys, revisions and leases.
-    /// At 100, the store must not grow. Unit: percent.
+    /// Returns how much of the memory limit for keys is used by data that cannot be evicted: keys,
+    /// revisions and leases. At 100, the store must not grow. Unit: percent.
     pub fn keys_fill(&self) -> i64 {
         self.state.memory.keys_fill()
     }
 
-    /// What is left of that room; negative if it is exceeded. Unit: bytes.
+    /// Returns how much of the memory limit for keys is still free. The result is negative if the
+    /// limit is exceeded. Unit: bytes.
     pub fn keys_room(&self) -> i64 {
         self.state.memory.keys_room()
     }
 
-    /// Free space on the file system of the state, and the reserve that writes must leave of it; `None` if
-    /// the file system does not report it.
+    /// Returns the free space on the file system of the state, and the reserve that writes must
+    /// leave free. Returns `None` if the file system does not report its free space.
     pub fn disk_space(&self) -> Option<DiskSpace> {
         self.state.persister().disk_space(self.state.memory.deletion_disk())
     }
@@ -63,12 +64,13 @@ impl Reader {
         self.state.persister().take_checkpoints()
     }
 
-    /// The figures by prefix, as a copy.
+    /// Returns a copy of the usage statistics by key prefix.
     pub fn usage(&self) -> Usage {
         self.state.index.read().usage().clone()
     }
 
-    /// The size of a key with its newest value, or 0. Reads no disk. Unit: bytes.
+    /// Returns the size of the newest row of a key, including its value, or 0 if the key is not in
+    /// the index. Does not read the disk. Unit: bytes.
     pub fn size_of(&self, key: &[u8]) -> usize {
         self.state.index.read().get(key).map_or(0, |entry| entry.size() as usize)
     }
@@ -83,12 +85,12 @@ impl Reader {
         self.state.compaction.open_pins()
     }
 
-    /// Durations of commands and compactions since the start.
+    /// Returns the durations of commands and compactions since the store was opened.
     pub fn times(&self) -> StoreTimes {
         self.state.times.read()
     }
 
-    /// Counters since the start.
+    /// Returns the operation counters since the store was opened.
     pub fn stats(&self) -> Stats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let counters = &self.state.counters;

@@ -1,4 +1,4 @@
-//! What the lessor and the calls about leases read.
+//! The reads that serve the lessor and the lease RPCs.
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -7,7 +7,7 @@ use super::Reader;
 use crate::base::types::{GrantedLease, LeaseRow};
 
 impl Reader {
-    /// One lease.
+    /// Returns the lease with this id, if it exists.
     pub fn lease(&self, id: i64) -> Option<LeaseRow> {
         self.state.loaded_leases().get(id)
     }
@@ -22,7 +22,7 @@ impl Reader {
         self.state.loaded_leases().rows()
     }
 
-    /// One lease, with the number that identifies its grant.
+    /// Returns the lease with this id, together with the number that identifies its grant.
     pub fn granted_lease(&self, id: i64) -> Option<GrantedLease> {
         self.state.loaded_leases().granted(id)
     }
@@ -32,8 +32,9 @@ impl Reader {
         self.state.loaded_leases().all_granted()
     }
 
-    /// The ids of the leases that were granted or have ended since the last call, by any reader; `None` if any
-    /// lease may have.
+    /// Returns the ids of the leases that were granted or removed since the last call of this
+    /// method on any reader. Returns `None` if the list is incomplete, in which case any lease may
+    /// have changed.
     pub fn take_changed_leases(&self) -> Option<Vec<i64>> {
         self.state.leases.write().take_changed()
     }
@@ -43,7 +44,7 @@ impl Reader {
         self.state.loaded_leases().keys(id)
     }
 
-    /// The memory of what [`Reader::lease_keys`] returns. Unit: bytes.
+    /// Returns the memory that the result of [`Reader::lease_keys`] would take. Unit: bytes.
     pub fn lease_keys_memory(&self, id: i64) -> usize {
         self.state.loaded_leases().keys_memory(id)
     }

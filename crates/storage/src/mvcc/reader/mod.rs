@@ -1,6 +1,6 @@
 //! Reads of the state, from any number of threads. A reader never changes the state, does not wait
 //! for consensus, and sees each revision either completely or not at all. Methods that may read the
-//! disk say so; call them on a blocking thread.
+//! disk are documented as such, and must be called on a blocking thread.
 
 mod cluster;
 mod events;
@@ -18,10 +18,11 @@ use super::range::range;
 use super::state::{RequestError, State, count};
 use crate::base::types::{CompactionTicket, LogId};
 
-/// The events of a huge revision take more memory than this. Unit: bytes.
+/// A revision counts as huge if its events take more memory than this. A huge revision is read in
+/// batches. Unit: bytes.
 pub(super) const HUGE_REVISION: usize = 8 << 20;
 
-/// Reads the state. Cheap to clone.
+/// A handle for reading the state. The handle is cheap to clone.
 #[derive(Clone)]
 pub struct Reader {
     pub(crate) state: Arc<State>,
@@ -52,10 +53,10 @@ impl Reader {
         *self.state.installed.read()
     }
 
-    /// The hash chain right after the entry at `index`. It depends on all entries up to there and
-    /// on everything they changed. `None` unless the entry is one of the last 4096 that this member
-    /// applied since its start. If two members have equal `chain_since` but different answers here,
-    /// their states differ.
+    /// Returns the value of the hash chain right after the entry at `index`. The value depends on
+    /// all entries up to that index and on everything they changed. Returns `None` unless the entry
+    /// is one of the last 4096 that this member has applied since it started. If two members have
+    /// equal `chain_since` but return different values here, their states differ.
     pub fn chain_at(&self, index: u64) -> Option<u64> {
         self.state.chains.read().hash_at(index)
     }
@@ -72,7 +73,7 @@ impl Reader {
         self.state.persister().durable_watch()
     }
 
-    /// Whether so many changes wait to be written that [`Store::apply`] blocks.
+    /// Whether the persister's queue is full, so that [`Store::apply`] blocks.
     ///
     /// [`Store::apply`]: crate::Store::apply
     pub fn is_writer_behind(&self) -> bool {
@@ -89,9 +90,9 @@ impl Reader {
         self.at_newest(request.revision, |current| range(&self.state, request, current))
     }
 
-    /// Runs a read at the newest revision. A compaction may overtake it. If the client asked for no
-    /// specific revision, the read then starts again, because the client could not have avoided the
-    /// error.
+    /// Runs a read at the newest revision. A concurrent compaction may compact that revision during
+    /// the read. If the client asked for no specific revision, the read is then retried, because
+    /// the client could not have avoided the error.
     pub(super) fn at_newest<T>(
         &self,
         requested: i64,
@@ -111,7 +112,7 @@ impl Reader {
     /// Keeps the rows of a revision on disk until the pin is dropped.
     ///
     /// # Errors
-    /// `Compacted` if they may already be gone.
+    /// `Compacted` if the rows of the revision may already have been removed.
     pub fn pin(&self, revision: i64) -> Result<RevisionPin, Error> {
         RevisionPin::new(self.state.clone(), revision)
     }
@@ -122,8 +123,8 @@ impl Reader {
     }
 }
 
-/// The error that a client gets when a read fails. A failing member answers that it is stopping, so
-/// that the client tries another member.
+/// Converts a failed read into the error that the client receives. A storage failure is reported as
+/// `Stopped`, so that the client tries another member.
 pub(super) fn client_error(failure: RequestError) -> Error {
     match failure {
         RequestError::Refused(error) => error,
