@@ -1,4 +1,5 @@
-//! Tests which terms a failpoint accepts and how often it acts. Needs the feature `failpoints`.
+//! Tests which gofail terms a failpoint accepts and how often the failpoint triggers. These tests
+//! need the feature `failpoints`.
 
 use std::time::Duration;
 

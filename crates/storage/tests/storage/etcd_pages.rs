@@ -8,7 +8,7 @@ const PAGE: usize = 4096;
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 
-/// One page: its header, then `content`. `more` is the number of overflow pages.
+/// Builds one page from its header and `content`. `more` is the number of overflow pages.
 fn page(number: u64, kind: u16, count: usize, more: u32, content: &[u8]) -> Vec<u8> {
     let mut page = number.to_le_bytes().to_vec();
     page.extend(kind.to_le_bytes());
@@ -20,8 +20,8 @@ fn page(number: u64, kind: u16, count: usize, more: u32, content: &[u8]) -> Vec<
     page
 }
 
-/// A leaf page. The first value claims to be `stretch` bytes longer than it is, so it overlaps the
-/// data after it.
+/// Builds a leaf page. The recorded length of the first value is `stretch` bytes too long, so that
+/// the value overlaps the data after it.
 fn leaf(number: u64, pairs: &[(&[u8], &[u8])], flags: u32, more: u32, stretch: usize) -> Vec<u8> {
     let mut content = Vec::new();
     let mut data = Vec::new();
@@ -66,7 +66,8 @@ fn meta(number: u64, pages: u64) -> Vec<u8> {
     page(number, 4, 0, 0, &meta)
 }
 
-/// Opens a file that has these pages after the two meta pages. The first one is the root.
+/// Writes a database file with these pages after the two meta pages, and reads its status. The
+/// first of the given pages is the root.
 fn read(pages: &[Vec<u8>]) -> Result<u64, String> {
     let count = pages.len() as u64 + 2;
     let file = [meta(0, count), meta(1, count), pages.concat()].concat();

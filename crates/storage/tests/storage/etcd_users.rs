@@ -11,7 +11,7 @@ use kelson_storage::Imported;
 
 use crate::support::{Fixture, put_op};
 
-/// A store with users, as the bytes of an etcd database.
+/// Builds a store with users and roles, and returns it as the bytes of an etcd database.
 fn database() -> Vec<u8> {
     let mut state = Fixture::new();
     state.ok(put_op("k", "v"));
@@ -90,8 +90,8 @@ fn what_etcd_never_writes_is_refused() {
             b"authRevision\0\0\0\0\0\0\0\x08",
             b"authRevision\xff\xff\xff\xff\xff\xff\xff\xff",
         ),
-        // A key that differs from the user's name, a name that is not UTF-8, and a value that is
-        // not a user.
+        // The cases have a key that differs from the stored name, or a value that cannot be decoded
+        // as a user.
         ("authUsers", b"ann\x0a\x03ann", b"ann\x0a\x03amn"),
         ("authUsers", b"ann\x0a\x03ann", b"ann\x0a\xf3ann"),
         ("authRoles", b"plain\x0a\x05plain", b"plain\x0a\x05plaim"),

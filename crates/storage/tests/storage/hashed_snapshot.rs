@@ -1,5 +1,5 @@
-//! A snapshot file and the hash that is computed with it belong together, whatever happens to the
-//! store meanwhile. Backups are verified with this hash.
+//! Tests that the hash that is computed with a snapshot file matches that file, even if the store
+//! changes in the meantime. Backups are verified with this hash.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,7 @@ use kelson_storage::HashKv;
 
 use crate::support::{Fixture, delete_op, put_op};
 
-/// Writes the file and hashes it as a reader of the file does.
+/// Writes the snapshot file to disk, opens it as an etcd database, and returns its hash.
 fn hash_of(file: SnapshotFile, path: &Path) -> HashKv {
     let mut bytes = Vec::new();
     file.chunks.for_each(|chunk| bytes.extend_from_slice(&chunk.expect("readable")));
@@ -38,7 +38,7 @@ fn the_hash_of_a_snapshot_is_that_of_its_file() {
     check(&state);
     let compact = |revision| Op::Compaction(CompactionRequest { revision, physical: false });
     let newest = state.reader.revision();
-    // The rows may still be there, or not.
+    // The first check runs while the compaction may or may not have removed its rows.
     state.ok(compact(newest - 500));
     check(&state);
     state.wait_for_compaction();
@@ -48,7 +48,8 @@ fn the_hash_of_a_snapshot_is_that_of_its_file() {
     check(&state);
 }
 
-/// The store changes after the hash was begun: neither the hash nor the file has the changes.
+/// The store changes after hashing has begun. Neither the hash nor the file may include those
+/// changes.
 #[test]
 fn a_compaction_and_writes_meanwhile_change_neither_file_nor_hash() {
     let dir = tempfile::tempdir().expect("a directory");

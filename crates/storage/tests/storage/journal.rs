@@ -1,5 +1,5 @@
-//! The journal gives each change of a lease or a role its place among the revisions, and says what it no
-//! longer knows.
+//! Tests that the journal orders each change of a lease or a role relative to the revisions, and
+//! that it returns `None` for positions that it no longer covers.
 
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::{

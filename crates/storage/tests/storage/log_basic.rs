@@ -156,7 +156,8 @@ fn truncations_and_appends_can_follow_without_waiting() {
         expected.extend(more);
         assert_eq!(all(&log), expected);
     }
-    // A shutdown refuses the writes that still wait for a new segment.
+    // A shutdown fails the writes that are still waiting for a new segment, so the test waits for
+    // one more append first.
     let next = expected.len() as u64 + 1;
     expected.extend(entries(60, next..=next, 100));
     append(&log, entries(60, next..=next, 100));
@@ -325,7 +326,7 @@ fn a_full_disk_stops_entries_but_not_votes() {
     eventually("the first spare", || disk.paths().iter().any(|it| it.ends_with("spare-0.next")));
     disk.set_faults(Faults { full: true, ..Faults::default() });
     assert!(log.can_grow(), "the spare is still there");
-    // Fills the rest of the first segment, and then the spare one.
+    // These entries fill the rest of the first segment, and continue in the spare segment.
     append(&log, entries(1, 1..=50, 300));
     eventually("the refusal", || !log.can_grow());
     let (sender, receiver) = channel();
@@ -376,7 +377,8 @@ fn a_small_volume_gets_small_segments() {
     assert_eq!(all(&Log::open(options()).expect("it reopens").log), wanted);
 }
 
-/// A crash while the writer begins a segment can leave four spares.
+/// A crash while the writer starts a segment can leave four spare segments, which may all be too
+/// short for a large entry.
 #[test]
 fn a_large_entry_gets_a_long_segment_despite_enough_spares() {
     const MIB: usize = 1 << 20;

@@ -125,8 +125,8 @@ fn issue(log: &Log, step: &Step, done: DoneCallback) {
     }
 }
 
-/// Whether `found` is a state after at least `acknowledged` operations, possibly with only a part
-/// of an append.
+/// Whether `found` is the state of the log after at least `acknowledged` operations of the script.
+/// The last append may be only partly included.
 fn is_possible(found: &Model, script: &[Step], acknowledged: usize) -> bool {
     let mut model = Model::default();
     for step in &script[..acknowledged] {
@@ -189,15 +189,15 @@ fn continues(opened: OpenedLog, disk: &SimDisk, mut model: Model, case: &str) {
     assert_eq!(Model::read(&opened), model, "{case}, again");
 }
 
-/// Kills the process, opens the log in a new one, and then cuts the power. Everything that the
-/// second process read from its log must be durable by then, because it may have confirmed it to
-/// other members.
+/// For every disk call, simulates a kill of the process, reopens the log, and then simulates a
+/// power cut. Everything that the second process read from its log must be durable by then, because
+/// that process may have acknowledged it to other members.
 fn check_every_kill(seed: u64, steps: usize) {
     let calls = run(&script(seed, steps));
     for cut in 0..=calls.len() {
         let mut kills = vec![calls[..cut].to_vec()];
         if let Some(DiskCall::SyncData(file)) = calls.get(cut) {
-            // In this case the process ended itself, because the sync failed.
+            // A failed sync is tested as a second case, because the process then aborts.
             kills.push([&calls[..cut], &[DiskCall::SyncFailed(*file)]].concat());
         }
         for killed in kills {
@@ -215,16 +215,16 @@ fn check_every_kill(seed: u64, steps: usize) {
     }
 }
 
-/// After a kill, the end of the log may be only in the page cache. A start must sync it before it
-/// relies on it.
+/// After a kill, the end of the log may be only in the page cache. Opening the log must fsync that
+/// data before relying on it.
 #[test]
 fn what_a_start_finds_survives_a_power_cut() {
     check_every_kill(1, 12);
     check_every_kill(2, 90);
 }
 
-/// A callback that holds the writer. The test learns when the writer has reached it, and lets it go
-/// by dropping the sender.
+/// Returns a callback that blocks the log's writer thread. The returned receiver gets a message
+/// when the writer has entered the callback. Dropping the returned sender unblocks the writer.
 fn hold() -> (DoneCallback, mpsc::Receiver<()>, mpsc::Sender<()>) {
     let (arrive, arrived) = mpsc::channel();
     let (release, released) = mpsc::channel::<()>();

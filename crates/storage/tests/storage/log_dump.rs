@@ -1,5 +1,5 @@
-//! Tests that `dump` prints all records of a log in order, including void ones, while the member
-//! runs and after it has stopped.
+//! Tests that `dump` returns all records of a log in order, including entries that were truncated
+//! later, both while the log is open and after it is closed.
 
 use std::path::Path;
 

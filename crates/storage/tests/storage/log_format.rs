@@ -1,5 +1,5 @@
-//! Golden bytes of the log format in docs/internals/STORAGE_FORMAT.md. If this test must change, the format
-//! version must change too.
+//! Golden bytes of the log format in docs/internals/STORAGE_FORMAT.md. If this test must change,
+//! the format version must change too.
 
 use bytes::Bytes;
 use kelson_storage::log::{Entry, SimDisk};

@@ -1,5 +1,5 @@
-//! Tests what is cut off and what is refused when a log with an unfinished write, damage, missing
-//! files or foreign files is opened.
+//! Tests which tails are truncated and which logs are refused when a log is opened with an
+//! unfinished write, damage, missing files or foreign files.
 
 use std::collections::BTreeSet;
 
@@ -41,8 +41,8 @@ fn first_bytes(disk: &SimDisk) -> Vec<u8> {
     disk.bytes(&segment(1)).expect("the first segment exists")
 }
 
-/// Checks that the log opens with all durable entries and the first few of the others, and that new
-/// entries survive a restart. Returns the last index.
+/// Checks that the log opens with all durable entries and a prefix of the later entries, and that
+/// new entries survive a restart. Returns the last recovered index.
 fn recovers(disk: &SimDisk, case: &str) -> u64 {
     let opened = open(disk).unwrap_or_else(|error| panic!("{case}: {error}"));
     let last = opened.last.index;
@@ -50,10 +50,10 @@ fn recovers(disk: &SimDisk, case: &str) -> u64 {
     let bytes = |index| if index <= DURABLE { 40 } else { 300 };
     let mut expected: Vec<_> = (1..=last).map(|index| entry(1, index, bytes(index))).collect();
     assert_eq!(all(&opened.log), expected, "{case}");
-    // A short entry. The old bytes after it in the file must not become valid records again.
+    // Append a short entry. The old bytes after it in the file must not become valid records again.
     expected.push(entry(2, last + 1, 3));
     append(&opened.log, vec![entry(2, last + 1, 3)]);
-    // Both without and with the close record of a clean shutdown.
+    // Reopen the log both without and with the close record of a clean shutdown.
     let crashed = copy(disk);
     drop(opened);
     for disk in [&crashed, disk] {
@@ -141,7 +141,8 @@ fn a_flipped_bit_in_any_record_but_the_last_is_refused() {
         let bytes = disk.bytes(path).expect("it exists");
         let active = number + 1 == paths.len();
         let end = if active { end_of_records(&bytes) } else { used(&bytes) };
-        // Every byte of the first records, then one in 23, so that all fields are covered.
+        // Flip a bit in every byte of the first records, and then in every 23rd byte, so that all
+        // fields are covered.
         let flips = (0..400).chain((400..end).step_by(23)).chain(end - 40..end);
         for at in flips.filter(|&at| at < end) {
             let mut bad = bytes.clone();
@@ -239,7 +240,8 @@ fn foreign_and_newer_files_are_refused_untouched() {
     let good = disk.bytes(&path).expect("it exists");
     let mut newer = good.clone();
     newer[8] = 2;
-    // With the checksum of version 1, the number would be a flipped bit.
+    // The checksum is changed too. With the checksum of version 1, the new version number would be
+    // taken for a flipped bit.
     newer[60] ^= 1;
     let mut foreign = good.clone();
     foreign[..8].copy_from_slice(b"SOMETHIN");

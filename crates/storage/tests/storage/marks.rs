@@ -1,4 +1,5 @@
-//! Samples of the files that record a fact by their name. Each later version must obey them.
+//! Tests the names of the empty marker files in a data directory. Every later version must
+//! interpret these names in the same way.
 
 use kelson_storage::{DataDir, Fence};
 

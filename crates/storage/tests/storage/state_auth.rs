@@ -1,5 +1,6 @@
-//! Tests how commands change users, roles and permissions, and how these decide about other
-//! commands. All of it must survive a restart, a transfer to another member, and a snapshot.
+//! Tests how commands change users, roles and permissions, and how the permissions allow or refuse
+//! other commands. The auth state must survive a restart, a transfer to another member, and a
+//! snapshot.
 
 use kelson_api::Error::{self, *};
 use kelson_api::authpb::{Permission, UserAddOptions, permission::Type};
@@ -62,7 +63,7 @@ fn with_users() -> Fixture {
     state
 }
 
-/// A client that has just logged in.
+/// Returns the credentials of a client that has just logged in as `user`.
 fn client(state: &Fixture, user: &str) -> AuthInfo {
     AuthInfo { user: user.into(), auth_revision: state.reader.auth_revision() }
 }

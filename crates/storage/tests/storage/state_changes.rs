@@ -1,4 +1,5 @@
-//! What watches read: recent changes from the feed, and compacted ones under a pin.
+//! Tests the reads that serve watchers: recent changes from the feed, and compacted changes that a
+//! pin keeps readable.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 

@@ -1,4 +1,5 @@
-//! Compressed values are checked as they are stored, so a transfer need not decompress them.
+//! Tests that compressed values are verified in their stored form, so that a transfer does not need
+//! to decompress them.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -50,7 +51,8 @@ fn a_damaged_value_is_not_sent() {
         while sender.next_chunk().unwrap().is_some() {}
         return;
     }
-    // A wrong checksum of the stored bytes is harmless, because the row has one of its own.
+    // Damage to the checksum of the compressed bytes is harmless, because the row has a second
+    // checksum of its own.
     for (from_end, is_sent) in [(1, true), (11, false), (20, false), (200, false)] {
         let mut fixture = Fixture::new();
         let numbers = Vec::from_iter((0..2000).map(|number| format!("the number {number}")));

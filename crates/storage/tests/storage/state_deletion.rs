@@ -1,4 +1,5 @@
-//! The deletion of all keys: it takes no memory, its compaction frees theirs, and it is whole or absent after a kill.
+//! Tests the deletion of all keys. The deletion must need no additional memory, its compaction must
+//! free the memory of the keys, and it must be atomic if the process is killed.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -13,7 +14,8 @@ use kelson_storage::EventSelection;
 use crate::state_samples::extract;
 use crate::support::{self, Fixture, bytes, compact_op, delete_op, get, put_op};
 
-/// More than one part of an entry.
+/// Enough keys that a log entry which changes all of them is passed to the persister in more than
+/// one part.
 const KEYS: usize = 4200;
 
 fn key(number: usize) -> String {
@@ -28,7 +30,7 @@ fn count(fixture: &Fixture, revision: i64) -> usize {
     fixture.range(RangeRequest { revision, count_only: true, ..get("k", "l") }).count as usize
 }
 
-/// The keys that a watcher of a range gets of one revision.
+/// Returns the keys of the delete events that a watcher of `range` receives for one revision.
 fn deleted_at(fixture: &Fixture, revision: i64, range: (&str, &str)) -> Vec<String> {
     let range = (bytes(range.0), bytes(range.1));
     let wanted = EventSelection { range, kinds: vec![EventType::Delete], prev_kv: true };
@@ -49,7 +51,7 @@ fn a_deletion_takes_no_memory_and_its_compaction_frees_that_of_the_keys() {
     let full = fixture.reader.keys_memory();
     let revision = fixture.ok(delete_op("k", "l"));
     for _ in 0..2 {
-        // sled's index of its leaves grows.
+        // The memory may grow a little, because sled's index of its leaves grows.
         assert!(fixture.reader.keys_memory() <= full + full / 5);
         assert_eq!([revision - 1, revision].map(|at| count(&fixture, at)), [KEYS, 0]);
         assert_eq!(fixture.reader.kv_before(key(7).as_bytes(), revision).unwrap().value, "v");
@@ -83,13 +85,14 @@ fn a_deletion_takes_no_memory_and_its_compaction_frees_that_of_the_keys() {
     }
 }
 
-/// Opens a state whose second entry may have deleted all keys, and goes on with it. Returns whether it has.
+/// Opens a state in which the second log entry may have deleted all keys, and checks that the state
+/// is consistent and accepts further writes. Returns whether the deletion was applied.
 fn has_deleted(dir: &Path) -> bool {
     let applied = support::applied_in(dir).index;
     let mut fixture = Fixture::at(dir, applied);
     let (left, rows) = if applied == 2 { (0, 2 * KEYS) } else { (KEYS, KEYS) };
     assert_eq!(count(&fixture, 0), left);
-    // Another entry than the interrupted one may come next.
+    // The next entry may differ from the entry that was interrupted.
     fixture.ok(put_op("other", "1"));
     for _ in 0..2 {
         assert_eq!(fixture.reader.rows_after(0, usize::MAX).unwrap().0.len(), rows + 1);
@@ -149,7 +152,8 @@ mod slow {
             assert!(is_killed || ended.status.success(), "{ended:?}");
             is_killed
         };
-        // The first run removes the unfinished deletion of the sample, and then repeats it.
+        // The child process first removes the sample's unfinished deletion, and then applies the
+        // deletion again.
         let outcomes = (1..).map_while(|nth| {
             let dir = extract("within-entry");
             is_killed(dir.path(), nth).then(|| has_deleted(dir.path()))

@@ -1,4 +1,5 @@
-//! A listing gives the keys of the whole range, whatever happens to the store while it is read.
+//! Tests that a listing returns exactly the keys of its range, even if the store is written and
+//! compacted while the listing is read.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 

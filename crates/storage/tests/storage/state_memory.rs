@@ -1,4 +1,4 @@
-//! Which reads need the disk when there are more values than memory.
+//! Tests which reads access the disk when the values do not fit into memory.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -15,7 +15,8 @@ fn key(number: usize) -> String {
     format!("{number:04}")
 }
 
-/// Longer values would get addresses, which all fit.
+/// Returns a value that is short enough to be stored inline. Longer values would be replaced by
+/// addresses, and all of those would fit into memory.
 fn value(number: usize) -> String {
     let mut random = fastrand::Rng::with_seed(number as u64);
     (0..440).map(|_| random.char('\0'..='\x7f')).collect()
@@ -39,7 +40,8 @@ fn only_what_needs_an_old_value_reads_the_disk() {
             let before = std::mem::replace(&mut reads, fixture.disk_reads());
             reads - before
         };
-        // Neither the newest values nor anything but a value.
+        // Reading the most recently written value, or any field other than a value, needs no disk
+        // access.
         let all = get("0", "1");
         let keys_only = RangeRequest { keys_only: true, ..all.clone() };
         assert_eq!(fixture.range(keys_only).count, KEYS as i64);
@@ -53,7 +55,7 @@ fn only_what_needs_an_old_value_reads_the_disk() {
         };
         assert!(fixture.txn(TxnRequest { compare: vec![compare], ..Default::default() }).succeeded);
         assert_eq!(reads_since(&fixture), 0);
-        // An old value once, and then it is in the cache.
+        // An evicted value is read from disk once, and then comes from the cache.
         assert!(!fixture.reader.is_quick(&get(&key(0), "")));
         for _ in 0..2 {
             assert_eq!(fixture.range(get(&key(0), "")).kvs[0].value, value(0));
@@ -65,7 +67,7 @@ fn only_what_needs_an_old_value_reads_the_disk() {
         fixture.reopen();
     }
     let mut reads = fixture.disk_reads();
-    // A change needs the old value only if somebody asks for it.
+    // A change reads the previous value only if the request needs it.
     fixture.ok(put_op(&key(1), "new"));
     fixture.ok(delete_op(&key(KEYS), ""));
     assert_eq!(fixture.disk_reads(), reads);
@@ -81,7 +83,8 @@ fn only_what_needs_an_old_value_reads_the_disk() {
         assert_eq!(fixture.disk_reads(), reads, "the feed or the cache has it");
     }
     assert_eq!(fixture.range(get(&key(3), "")).kvs[0].value, value(3));
-    // The next walk over the keys begins where there are none any more.
+    // After this compaction, the next eviction starts at a block of the index that no longer
+    // exists.
     let revision = fixture.ok(delete_op("0", "1"));
     fixture.ok(compact_op(revision));
     fixture.wait_for_compaction();

@@ -1,5 +1,5 @@
-//! Tests the state with a database that is reopened at every checkpoint, during writes, reads of
-//! old revisions and compactions. No answer may depend on it.
+//! Tests a store whose database is reopened at every checkpoint, during writes, reads of old
+//! revisions and compactions. The reopening must not affect any response.
 
 use std::time::Duration;
 

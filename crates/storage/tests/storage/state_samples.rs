@@ -1,4 +1,5 @@
-//! What earlier versions have written still opens. tests/samples/README.md tells how the samples were made.
+//! Tests that states written by earlier versions can still be opened. tests/samples/README.md
+//! describes how the samples were made.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -14,7 +15,7 @@ use tempfile::TempDir;
 use crate::nightly::state_values::value_files;
 use crate::support::{self, Fixture};
 
-/// HashKV of each sample at revision 14, as its writer had it.
+/// The HashKV of every sample at revision 14, as computed by the version that wrote the sample.
 const HASH: u32 = 4_282_204_922;
 
 fn sample(name: &str) -> PathBuf {
@@ -30,7 +31,7 @@ pub(crate) fn extract(name: &str) -> TempDir {
     dir
 }
 
-/// Opens a sample, which has value files afterwards.
+/// Opens a sample, and checks its hash and that it has one value file after opening.
 fn check(dir: &Path, what: &str) -> Fixture {
     let applied = support::applied_in(dir);
     let fixture = Fixture::at(dir, applied.index);

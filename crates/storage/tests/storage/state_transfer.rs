@@ -87,7 +87,7 @@ fn publish(id: u64) -> Op {
 }
 
 fn alarm(action: AlarmAction, member_id: u64) -> Op {
-    // An alarm type that forbids nothing, because later puts must succeed.
+    // This alarm type blocks no commands, because later puts must succeed.
     Op::Alarm(AlarmRequest { action: action.into(), member_id, alarm: 7 })
 }
 
@@ -125,7 +125,7 @@ fn busy() -> Fixture {
     })
 }
 
-/// A store after the entries up to `last`.
+/// Returns a store that has applied the entries up to `last`.
 fn at(last: u64, compacts: bool) -> Fixture {
     let mut fixture = busy();
     advance(&mut fixture, last, compacts);
@@ -367,7 +367,8 @@ mod slow {
                 let mut chunks = Vec::new();
                 while let Some(chunk) = transfer.next_chunk().expect("open") {
                     chunks.push(chunk);
-                    // Gives the sender time for writes, compactions and checkpoints between two chunks.
+                    // Gives the sender time for writes, compactions and checkpoints between two
+                    // chunks.
                     std::thread::sleep(Duration::from_millis(50));
                 }
                 done.store(true, Ordering::Release);
@@ -389,8 +390,8 @@ mod slow {
         assert_eq!(received.revision(), right.reader.revision());
         install(&mut target, received);
         assert_same(&target, &right);
-        // Receivers that were created before the installation also see the durable position of the new
-        // state.
+        // The watch channel of the durable position must report the new state, also through a
+        // reader that was created before the installation.
         assert_eq!(target.reader.durable_applied().borrow().index, applied.index);
         // The new store continues like the sender, with the same hash chain, also after a restart.
         target.reopen();
@@ -478,8 +479,8 @@ mod slow {
         }
     }
 
-    /// The new state also records the log position at which it was installed. A start needs this
-    /// position if the member crashed before it emptied its log.
+    /// The new state also records the log position at which it was installed. A restarting member
+    /// needs this position if it crashed before it emptied its log.
     #[test]
     fn a_crash_leaves_the_old_state_or_the_new_one() {
         let old = at(800, true);
@@ -508,7 +509,7 @@ mod slow {
         }
         let received = receiver.finish().expect("sound");
         crash(&target, false);
-        // CURRENT.tmp is written but not yet renamed.
+        // This crash happens after CURRENT.tmp is written, but before it is renamed.
         crash(&target, false);
         let (draft, _) = taken.borrow().last().expect("there are some").clone();
         fs::write(draft.join("member/state/CURRENT.tmp"), b"kelson state 1\n00000")

@@ -2,8 +2,8 @@
 //! a temporary disk error, or together with all later calls, as when the process has too many open
 //! files.
 //!
-//! A file that cannot be read must count neither as missing nor as damaged. The start must report
-//! the error of the system, and the next start must find all data.
+//! A file that cannot be read must be treated neither as missing nor as damaged. Opening the member
+//! must report the error of the operating system, and the next attempt must find all data.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail loudly")]
 
@@ -134,12 +134,12 @@ struct Fault {
     call: &'static str,
     below: &'static str,
     nth: usize,
-    /// All later calls fail too.
+    /// True if all later calls fail too.
     goes_on: bool,
     errno: i32,
 }
 
-/// Causes no failure, because calls are counted from 1.
+/// A fault that never triggers, because calls are counted from 1.
 const NO_FAULT: Fault = Fault { call: "open", below: "/", nth: 0, goes_on: false, errno: 5 };
 
 /// Runs the test `part` of this file in a separate process, with a data directory and a fault.
@@ -197,8 +197,8 @@ fn a_start_with_a_failing_call_changes_nothing() {
     let mut refused = 0;
     let mut started = 0;
     let mut ended = 0;
-    // The first member could rebuild its state from its log, but must not do so. The second one
-    // could not.
+    // The first member has its whole log and could rebuild its state from it, but must not do so.
+    // The second member has purged half of its log and could not rebuild its state.
     let members = [0, ENTRIES / 2].map(|purged| {
         let whole = temp.path().join(format!("whole-{purged}"));
         let right = format!("found {:?}", make(&whole, purged));
@@ -254,7 +254,8 @@ fn a_start_with_a_failing_call_changes_nothing() {
     assert!(refused > 50, "{refused} refused, {started} started, {ended} ended");
 }
 
-/// As above: if `CURRENT` cannot be read, the defragmentation must not delete the state in use.
+/// If `CURRENT` cannot be read, a defragmentation must not treat it as missing and delete the state
+/// that is in use.
 #[test]
 fn a_rewrite_with_a_failing_call_keeps_the_live_state() {
     const NAME: &str = "a_rewrite_with_a_failing_call_keeps_the_live_state";

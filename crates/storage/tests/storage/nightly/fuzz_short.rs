@@ -163,7 +163,8 @@ fn no_damage_to_a_value_file_with_a_dictionary_causes_a_panic() {
 #[test]
 fn no_compressed_row_makes_the_receiver_panic() {
     run(|random| {
-        // Without damage, the row is accepted: the pointer and the header of zstd's frame name one length.
+        // An unmodified row is accepted, because the pointer and the header of the zstd frame state
+        // the same length.
         let len = random.u8(16..128);
         let count = random.usize(..6);
         let mut stored =

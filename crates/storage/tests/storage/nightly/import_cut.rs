@@ -1,6 +1,6 @@
-//! Tests that an import from etcd goes on where it was stopped. The process that imports is killed
-//! before its calls to the system, one after the other. The next one must end with the same state as
-//! one that nobody has disturbed.
+//! Tests that an interrupted import from etcd resumes where it stopped. The importing process is
+//! killed before one of its system calls, a later call in each round. The next process must produce
+//! the same state as an uninterrupted import.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail loudly")]
 
@@ -28,8 +28,8 @@ use crate::support::{Fixture, compact_op, delete_op, grant_op, put_op};
 const DIR: &str = "KELSON_TEST_DIR";
 const IDENTITY: Identity = Identity { cluster_id: 5, member_id: 7 };
 
-/// Makes the data directory of an etcd with some large rows, after which the new database is closed
-/// and opened again, and many small ones, which are written in several steps.
+/// Creates an etcd data directory. It has some large rows, which make the import close and reopen
+/// its new database, and many small rows, which the import writes in several steps.
 fn make_etcd(data_dir: &Path, last: &str) {
     let mut state = Fixture::new();
     for n in 0..14 {
@@ -56,8 +56,8 @@ fn make_etcd(data_dir: &Path, last: &str) {
         .unwrap();
 }
 
-/// Takes over the files of etcd, as a start does. Returns how many rows were already there, or
-/// `None` if the new member was complete.
+/// Takes over the files of etcd, as a starting member does. Returns the number of rows that an
+/// earlier attempt had already imported, or `None` if that attempt had finished the import.
 fn take_over(data_dir: &Path) -> Option<u64> {
     let takeover = Takeover::find(data_dir).unwrap().unwrap();
     let wal_dir = data_dir.join("member/wal");
@@ -90,8 +90,8 @@ fn take_over(data_dir: &Path) -> Option<u64> {
     kept
 }
 
-/// Everything that the new member has. Opening it compares the rows with the tally of the
-/// checkpoint.
+/// Returns a summary of all data of the imported member. Opening the member also compares its rows
+/// with the tally in the checkpoint.
 fn contents(data_dir: &Path) -> String {
     let part = data_dir.join("import.part");
     let applied = support::applied_in(&part);
@@ -108,8 +108,8 @@ fn contents(data_dir: &Path) -> String {
     format!("{applied:?} {hash:?} {bytes} bytes {sum:08x} {members:?}")
 }
 
-/// Runs the test `name` of this file in a process that is killed before its `nth` call of this kind
-/// on a file of the new member. Returns whether it was.
+/// Runs the test `name` of this file in a child process, which is killed before its `nth` system
+/// call of the kind `call` on a file of the new member. Returns whether the process was killed.
 fn is_killed(name: &str, data_dir: &Path, shim: &Path, call: &str, nth: usize) -> bool {
     let output: Output = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", &format!("nightly::import_cut::{name}"), "--nocapture"])
@@ -129,8 +129,9 @@ fn is_killed(name: &str, data_dir: &Path, shim: &Path, call: &str, nth: usize) -
     is_killed
 }
 
-/// Makes a directory with the data of an etcd in `data`, and the library that kills a process. In a
-/// process that `is_killed` has started, this takes over the data instead, and returns `None`.
+/// Creates a temporary directory with an etcd data directory in `data`, and builds the preloaded
+/// library that kills a process. In a child process of `is_killed`, this function runs the takeover
+/// instead and returns `None`.
 fn prepare() -> Option<(TempDir, PathBuf)> {
     if let Some(data_dir) = std::env::var_os(DIR) {
         take_over(Path::new(&data_dir));
@@ -174,7 +175,7 @@ fn an_import_that_is_killed_anywhere_goes_on() {
     assert!(cuts > 20 && kept_at.len() > 4, "{cuts} cuts, after {kept_at:?} rows");
 }
 
-/// Sets the time of the last write of etcd's database, and returns the old one.
+/// Sets the modification time of etcd's database, and returns the previous modification time.
 fn set_written(data_dir: &Path, time: SystemTime) -> SystemTime {
     let file = fs::OpenOptions::new().write(true).open(data_dir.join("member/snap/db")).unwrap();
     let before = file.metadata().unwrap().modified().unwrap();
@@ -194,13 +195,14 @@ fn an_import_starts_over_only_if_it_must() {
     };
 
     cut();
-    // As the kubelet does before it starts a pod whose volume has a group.
+    // The kubelet changes the permissions like this before it starts a pod whose volume has a
+    // group. That must not restart the import.
     let database = data_dir.join("member/snap/db");
     fs::set_permissions(&database, fs::Permissions::from_mode(0o660)).unwrap();
     assert!(take_over(&data_dir).unwrap() > 4096, "etcd's data are the same");
     let right = contents(&data_dir);
 
-    // A slab that lost what was written to it.
+    // The import starts over if sled's slab files have lost their contents.
     cut();
     let slabs = part.join("member/state/0000000000000001/slabs");
     for slab in fs::read_dir(slabs).unwrap() {
@@ -209,14 +211,14 @@ fn an_import_starts_over_only_if_it_must() {
     assert_eq!(take_over(&data_dir), Some(0));
     assert_eq!(contents(&data_dir), right);
 
-    // Another version of Kelson.
+    // The import starts over if another version of Kelson began it.
     cut();
     let begun = fs::read_to_string(part.join("begun")).unwrap();
     fs::write(part.join("begun"), begun.replacen("kelson ", "kelson 9", 1)).unwrap();
     assert_eq!(take_over(&data_dir), Some(0));
     assert_eq!(contents(&data_dir), right);
 
-    // etcd has run in between.
+    // The import starts over if etcd has changed its database since the first attempt.
     cut();
     let other = temp.path().join("other");
     make_etcd(&other, "second");
@@ -227,7 +229,8 @@ fn an_import_starts_over_only_if_it_must() {
     assert_eq!(contents(&data_dir), contents(&other).replace("/other/", "/data/"));
 }
 
-/// Otherwise a start could use what was half removed, once the files that it was made from are back.
+/// If a partly removed import counted as complete, a starting member could use it once the etcd
+/// files from which it was imported are restored.
 #[test]
 fn a_half_removed_member_is_not_complete() {
     const NAME: &str = "a_half_removed_member_is_not_complete";

@@ -294,7 +294,7 @@ fn a_pin_keeps_rows_until_it_is_dropped() {
     assert_eq!(fixture.range(get("a", "")).kvs[0].value, bytes("3"));
 }
 
-/// Until they are compacted, deleted keys take as much time as others.
+/// Until they are compacted, deleted keys take as long to visit as live keys.
 #[test]
 fn a_range_over_many_keys_is_not_quick() {
     let mut fixture = Fixture::new();
@@ -316,10 +316,10 @@ fn a_range_over_many_keys_is_not_quick() {
         (RangeRequest { count_only: true, ..get("\0", "\0") }, true),
         (get("kept/0000", ""), true),
         (at(before, get("kept/0000", "")), true),
-        // The count needs every later change.
+        // Counting the keys at an old revision has to visit every later change.
         (at(before, limited(1, get("kept/", "kept0"))), false),
         (at(after, limited(1, get("kept/", "kept0"))), true),
-        // It is refused as a future revision.
+        // This request is quick because it is refused for its future revision.
         (at(i64::MAX, get("kept/0000", "")), true),
     ] {
         assert_eq!(fixture.reader.is_quick(&range), is_quick, "{range:?}");

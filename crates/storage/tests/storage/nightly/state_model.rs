@@ -1,6 +1,6 @@
 //! Compares random histories with a simple model. All answers, old revisions, events and leases
-//! must agree, also after compactions, after a restart, when the ring of recent events has dropped a
-//! revision, and when values are only on disk.
+//! must agree, also after compactions, after a restart, when the ring of recent events has dropped
+//! a revision, and when values are only on disk.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -32,7 +32,8 @@ fn lease() -> impl Strategy<Value = i64> {
     prop_oneof![3 => Just(0_i64), 1 => Just(7), 1 => Just(-8), 1 => Just(9)]
 }
 
-/// Either empty or longer than most keys, so that it can leave memory. Some are too long for the tree.
+/// Generates a value that is either empty or longer than most keys, so that it can be evicted from
+/// memory. Some values are too long for sled's tree and go into value files.
 fn value() -> impl Strategy<Value = bytes::Bytes> {
     "[xyz]{0,2}".prop_map(|value| bytes(value.repeat(if value.contains('z') { 600 } else { 10 })))
 }
@@ -330,7 +331,7 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// After each entry, there is a checkpoint, and the oldest values leave memory.
+    /// A checkpoint follows each entry, after which the oldest values are evicted from memory.
     #[test]
     fn random_histories_agree_with_little_memory(
         steps in prop::collection::vec(step(), 1..40),

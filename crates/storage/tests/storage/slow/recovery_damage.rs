@@ -1,5 +1,5 @@
-//! Damages every file of the state in several ways. The store must then give correct answers or report the
-//! damage, but never give wrong answers or hang.
+//! Damages every file of the state in several ways. The store must then give correct answers or
+//! report the damage, but never give wrong answers or hang.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail loudly")]
 
@@ -145,7 +145,8 @@ fn every_damage_to_every_file_is_survived_or_refused() {
             let (mut store, reader, is_set_aside) = open_or_set_aside(&dir);
             // Without its newest metadata log, the database is at an earlier checkpoint.
             let is_earlier = name.to_string_lossy().contains("metadata/log_");
-            // A slab may hold only replaced pages. The answers below show whether it did.
+            // A missing slab is harmless if it held only replaced pages. The comparison of the
+            // contents below verifies that.
             let may_miss = is_earlier || length == 0 || is_slab;
             assert!(is_set_aside || kind != "missing" || may_miss, "{what}");
             *(if is_set_aside { &mut rebuilt } else { &mut intact }) += 1;
@@ -158,7 +159,8 @@ fn every_damage_to_every_file_is_survived_or_refused() {
     assert!(rebuilt > 5, "{intact} intact, {rebuilt} rebuilt");
 }
 
-/// What a member with a whole log does. Also returns whether the state was damaged.
+/// Opens the state as a member with a complete log does: a damaged state is set aside and replaced
+/// by an empty one. Also returns whether the state was damaged.
 fn open_or_set_aside(dir: &Path) -> (Store, Reader, bool) {
     match open(&options(dir)) {
         Ok((store, reader)) => (store, reader, false),
@@ -255,7 +257,7 @@ fn defragmentation_keeps_everything_and_gives_space_back() {
         let command = Command { op: Some(op), ..Command::default() };
         store.apply(LogId { term: 1, index }, &[command]).unwrap();
     };
-    // Random values, which zstd cannot compress.
+    // The values are random, so that zstd cannot compress them.
     let mut random = fastrand::Rng::with_seed(1);
     let mut noise = || (0..8000).map(|_| char::from(random.u8(33..123))).collect::<String>();
     // sled frees space by itself at the checkpoints after a compaction. On a slow machine, such a

@@ -154,7 +154,7 @@ fn etcdutl_accepts_and_restores_a_snapshot_and_etcd_serves_it() {
     assert_eq!(theirs["hash"], ours.hash, "{theirs}");
 }
 
-/// A slow reader keeps old rows on disk, while a compaction removes later ones of the same keys.
+/// A slow reader keeps old rows on disk, while a compaction removes later rows of the same keys.
 #[test]
 fn etcd_counts_the_same_versions_after_a_compaction_beside_a_slow_reader() {
     let bin = peers();
@@ -164,7 +164,7 @@ fn etcd_counts_the_same_versions_after_a_compaction_beside_a_slow_reader() {
     for key in ["again", "changed", "deleted", "quiet"] {
         state.ok(put_op(key, "held"));
     }
-    // So many that whole steps of a scan have nothing else.
+    // This key gets so many revisions that some steps of the scan return only superseded rows.
     (0..3000).for_each(|_| _ = state.ok(put_op("changed", "held")));
     let slow = SnapshotFile::of(&state.reader).unwrap();
     for _ in 0..2 {
@@ -181,7 +181,8 @@ fn etcd_counts_the_same_versions_after_a_compaction_beside_a_slow_reader() {
     drop(slow);
     let etcd = Etcd::restore(&bin, &file, &temp.path().join("restored"));
     for key in keys {
-        // A read returns the stored row; only the next write shows what etcd has counted.
+        // A read returns the stored row. Only the next write reveals the version that etcd has
+        // computed.
         etcd.run(&["put", key, "next"]);
         state.ok(put_op(key, "next"));
         let ours = state.range(get(key, "")).kvs.remove(0);
@@ -195,7 +196,7 @@ fn etcd_counts_the_same_versions_after_a_compaction_beside_a_slow_reader() {
     }
 }
 
-/// bcrypt of `U*U`.
+/// The bcrypt hash of the password `U*U`, in base64.
 const HASH: &str =
     "JDJhJDA1JENDQ0NDQ0NDQ0NDQ0NDQ0NDQ0NDQy5FNVlQTzlrbXl1Ukd5aDBYb3VRWWI0WU1KS3Z5T2VX";
 

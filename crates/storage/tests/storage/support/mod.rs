@@ -25,7 +25,8 @@ pub(crate) struct Fixture {
     pub(crate) reader: Reader,
     pub(crate) index: u64,
     options: Options,
-    /// Keeps the durable index open. Its value is above all entries.
+    /// Keeps the durable index open. The durable index is above all entries, so checkpoints never
+    /// wait for the log.
     _log: DurableIndexPublisher,
     durable: DurableIndex,
     _dir: TempDir,
@@ -156,7 +157,8 @@ impl Fixture {
     }
 }
 
-/// Compiles the library that makes system calls fail, or kills the process before one.
+/// Compiles the `LD_PRELOAD` library that makes system calls fail, or kills the process before a
+/// system call.
 pub(crate) fn shim(dir: &Path) -> PathBuf {
     let library = dir.join("shim.so");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/storage/support/shim.c");
@@ -205,7 +207,7 @@ pub(crate) fn get(key: &str, range_end: &str) -> RangeRequest {
     RangeRequest { key: bytes(key), range_end: bytes(range_end), ..RangeRequest::default() }
 }
 
-/// The last entry of a state that is not open.
+/// Returns the last applied entry of the state in a data directory that is not open.
 pub(crate) fn applied_in(data_dir: &Path) -> LogId {
     let options = Options::new(data_dir);
     let found = kelson_storage::FoundState::read(

@@ -1,5 +1,5 @@
-//! Values of real sizes: they come back as they were, and what the store spends on them follows their
-//! bytes.
+//! Tests with values of realistic sizes. The values must be read back unchanged, and the disk space
+//! and memory that the store uses must be proportional to their size.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -24,7 +24,8 @@ use kelson_testkit::eventually;
 
 use crate::support::{Fixture, bytes, compact_op, delete, delete_op, get, grant_op, revoke_op};
 
-/// With it, files are full at 64 KiB, and a start skips more than 1 MiB of values.
+/// With this cache size, a value file is full at 64 KiB, and opening the store skips the values if
+/// they exceed 1 MiB in total.
 const SMALL_CACHE: u64 = 256 << 10;
 
 fn small(options: &mut Options) {
@@ -32,7 +33,7 @@ fn small(options: &mut Options) {
     options.checkpoint_bytes = 128 << 10;
 }
 
-/// Each entry is applied with all its background work.
+/// Configures a small store that finishes all background work synchronously after each entry.
 fn stepwise(options: &mut Options) {
     small(options);
     options.synchronous = true;
@@ -44,7 +45,8 @@ fn noise(random: &mut Rng, len: usize) -> Bytes {
     value.into()
 }
 
-/// Text of which three quarters are the same in all values, and a quarter repeats itself.
+/// Generates a compressible value. Three quarters of it are the same in all values of this length,
+/// and the last quarter repeats a short random string.
 fn text(random: &mut Rng, len: usize) -> Bytes {
     let own = format!("{:016x}", random.u64(..)).repeat(len / 64);
     [&noise(&mut Rng::with_seed(0), len - own.len()), own.as_bytes()].concat().into()
@@ -93,7 +95,8 @@ fn values_of_all_sizes_come_back_whatever_happens_to_their_files() {
         });
         let mut model = BTreeMap::new();
         for step in 0..400 {
-            // Some keys are too long for a pointer.
+            // Some keys are so long that their rows cannot be stored as a pointer into a value
+            // file.
             let name = key(random.usize(..40)).repeat(*random.choice(&[1, 1, 1, 75, 300]).unwrap());
             let len = match random.usize(..100) {
                 0 => 1 << 20,
@@ -174,7 +177,7 @@ fn copies_of_a_value_that_does_not_compress_alone_are_learned() {
 fn compactions_free_files_without_a_defragmentation() {
     let mut fixture = Fixture::with(stepwise);
     let random = &mut Rng::with_seed(1);
-    // Each file has values that stay among those that go.
+    // Each value file gets a mix of values that survive the compaction and values that it removes.
     for round in 0..400 {
         fill(&mut fixture, random, [100 + round]);
         fill(&mut fixture, random, 0..7);
@@ -187,12 +190,13 @@ fn compactions_free_files_without_a_defragmentation() {
     assert!(fixture.range(get("k", "l")).kvs == values);
 }
 
-/// The quota counts the files, so their peak raised NOSPACE.
+/// The quota counts the size of the files, so a temporary peak during a compaction could raise the
+/// NOSPACE alarm.
 #[test]
 fn files_hardly_grow_while_a_compaction_frees_them() {
     let mut fixture = Fixture::with(|options| options.sled_cache_bytes = 4 * SMALL_CACHE);
     let random = &mut Rng::with_seed(1);
-    // Two of five values in each file stay.
+    // Two of every five values in each file survive the compaction.
     for round in 0..1000 {
         fill(&mut fixture, random, [10 + 2 * round, 11 + 2 * round, 0, 1, 2]);
     }
@@ -250,7 +254,8 @@ fn writes_become_durable_during_a_defragmentation_and_reach_the_copy() {
     fixture.ok(revoke_op(lease));
 }
 
-/// A removed member must not run on until its defragmentation ends.
+/// A member that was removed from its cluster must stop without waiting for its defragmentation to
+/// finish.
 #[test]
 fn a_stop_gives_up_a_defragmentation_and_leaves_no_copy() {
     let mut fixture = Fixture::with(small);
@@ -297,7 +302,7 @@ fn a_transfer_keeps_its_own_rows_and_no_later_ones() {
     }
     other.store.as_mut().unwrap().install(receiver.finish().unwrap()).unwrap();
     assert_eq!(other.reader.hash_kv(0).unwrap(), hash);
-    // The member ends while the deleted key's row is held.
+    // The store is closed while the transfer still keeps the row of the deleted key on disk.
     fixture.reopen();
     assert_eq!(fixture.range(get("k", "l")).count, 49);
 }
@@ -310,7 +315,8 @@ fn forgetful() -> Fixture {
     })
 }
 
-/// 4 MiB of values that compress, and a tenth as many random and short ones.
+/// Generates about 4 MiB of compressible values, mixed with a tenth as many random values and a
+/// tenth as many short values.
 fn mixed_values() -> impl Iterator<Item = Bytes> {
     let mut random = Rng::with_seed(1);
     (0..1200).map(move |number| match number % 12 {
@@ -348,7 +354,8 @@ fn a_command_decompresses_few_of_the_values_that_it_replaces_and_watchers_get_al
     assert!((400..1000).contains(&fixture.disk_reads()), "{}", fixture.disk_reads());
 }
 
-/// Otherwise one transaction that reads much would take that memory on all members at once.
+/// If every member read the values for the reply, one transaction with a large result would take
+/// that memory on all members at once.
 #[test]
 fn a_command_that_nobody_waits_for_reads_no_values() {
     let only_keys = |options: &mut Options| {
@@ -402,7 +409,8 @@ fn a_member_gets_values_compressed_unless_it_is_too_old_for_that() {
         other.index = fixture.index;
         assert_eq!(other.reader.hash_kv(0).unwrap(), hash, "version {version}");
         assert!(other.reader.keys_memory() < uncompressed / 2, "version {version}");
-        // The files take further values, and lose the received ones.
+        // The received value files must work like any others: new values are added, and a
+        // compaction removes received values.
         fill(&mut other, &mut Rng::with_seed(2), (0..1200).filter(|number| number % 5 > 0));
         compact(&mut other);
         other.reopen();
@@ -454,7 +462,8 @@ fn values_that_a_start_has_skipped_get_addresses_as_far_as_these_fit() {
     }
 }
 
-/// The member serves, meets the damage behind the start, and must not do both again and again.
+/// The member starts serving, and the scrubber then finds the damage and aborts the process. The
+/// next start must report the damage, or the member would repeat this cycle forever.
 #[test]
 fn damage_that_a_start_has_skipped_ends_the_process_and_the_next_start_finds_it() {
     const DIR: &str = "KELSON_TEST_DIR";

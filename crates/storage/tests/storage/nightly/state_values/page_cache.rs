@@ -1,4 +1,4 @@
-//! Long values leave the heap, and are read from the page cache.
+//! Tests that long values are evicted from the heap and are then read from the page cache.
 
 use rustix::fs::{Advice, fadvise, statfs};
 
@@ -20,7 +20,8 @@ fn long_values_leave_the_heap_and_are_read_from_the_page_cache() {
         assert!(!fixture.reader.is_quick(&get(&key(400), &key(600))), "that unpacks too much");
         assert_eq!(fixture.disk_reads(), 0);
         fixture.reopen();
-        // In a simulation, an entry does the work of the background.
+        // In synchronous mode, applying an entry also runs the background work that assigns
+        // addresses to the values.
         set(&mut fixture, "other", Bytes::new());
     }
 }
@@ -67,7 +68,7 @@ fn values_that_move_to_other_files_are_read_from_the_page_cache_again() {
         assert!(!is_defragmented || StoreMaintenance::of(&fixture.reader).defragment().unwrap());
         assert!(files.iter().filter(|file| !file.exists()).count() > files.len() / 2);
         assert!(kept(&fixture) == before, "with addresses in files that are gone");
-        // A checkpoint writes the last moved values.
+        // These writes cause a checkpoint, which writes the last of the moved values.
         fill(&mut fixture, &mut Rng::with_seed(2), [1; 64]);
         let reads = fixture.disk_reads();
         assert!(kept(&fixture) == before);
@@ -84,7 +85,7 @@ fn a_value_that_the_page_cache_lacks_is_read_off_the_async_threads() {
         }
     };
     evict();
-    // tmpfs has no disk.
+    // On tmpfs the files exist only in the page cache, so they cannot be evicted.
     let has_disk = statfs(fixture.data_dir()).unwrap().f_type != 0x0102_1994;
     assert_eq!(fixture.reader.is_quick(&get(&key(500), "")), !has_disk);
     evict();
