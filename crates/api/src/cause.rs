@@ -1,4 +1,5 @@
-//! The causes of events that findings depend on. The raft crate names them, and the report crate reads them.
+//! The causes of the events from which findings are derived. The raft crate records these causes,
+//! and the report crate reads them.
 
 /// Why the leader has changed. A log line with the field `event` has its name in the field `cause`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,11 +5,11 @@
 //! Each module uses only those above it in this list:
 //!
 //! - `unary`: the code that all unary methods share.
-//! - `generated`: the messages and stubs that `cargo xtask codegen` makes of proto/.
+//! - `generated`: the messages and stubs that `cargo xtask codegen` generates from proto/.
 //! - `error`: etcd's errors, with their codes and texts.
 //! - `cause`: the causes of events.
 //! - `nested`: decodes transactions with a limit on their depth.
-//! - `range`: the end of the range that a prefix stands for.
+//! - `range`: computes the range end for a key prefix.
 
 mod cause;
 mod error;

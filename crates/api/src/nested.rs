@@ -1,6 +1,7 @@
-//! Decodes transactions with more levels than prost does. prost stops at a hundred messages within one
-//! another, which is 49 levels. Clients of Kelson stay below that, but etcd accepts more, and a member
-//! beside it must apply whatever it logs.
+//! Decodes transactions that are nested more deeply than prost allows. prost stops at a hundred
+//! nested messages, which is 49 levels of transactions. Kelson's clients must stay below that
+//! limit, but etcd accepts deeper transactions, and a Kelson member in a mixed cluster must apply
+//! every request that etcd writes to the log.
 
 use bytes::Bytes;
 use prost::{DecodeError, Message};

@@ -1,4 +1,4 @@
-//! Ranges of keys, as etcd's Go client forms them.
+//! Builds key ranges in the same way as etcd's Go client.
 
 use prost::bytes::Bytes;
 

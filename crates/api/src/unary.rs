@@ -1,5 +1,6 @@
-//! Unary calls for the generated stubs. tonic's code for them is generic over both messages, and large.
-//! Here it sees only one pair of types, so it is compiled once instead of once for each method.
+//! The implementation of unary RPCs that the generated stubs share. tonic's code for a unary RPC is
+//! large, and is generic over the request and response types. This module instantiates that code
+//! with a single pair of types, so it is compiled once instead of once for each method.
 
 use bytes::{Buf, Bytes};
 use prost::Message;

@@ -1,4 +1,4 @@
-//! The allocator, and its settings for a member.
+//! The global memory allocator, and its settings for a running member.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! All commands of the binary `kelson`: which code runs each, the help that lists them, and the hint for a
-//! word that is none of them.
+//! The table of all commands of the binary `kelson`: the function that runs each command, the help
+//! text that lists them, and the suggestion for an unknown command.
 
 use std::process::ExitCode;
 

@@ -1,5 +1,5 @@
-//! The requests that have one response: path, type of the response, and whether a request may be
-//! repeated if its outcome is unknown. Source of the latter: `retry.go` of etcd's Go client.
+//! Describes each unary RPC: its path, its response type, and whether the request may be retried
+//! when its outcome is unknown. The retry rules are those of `retry.go` in etcd's Go client.
 
 use kelson_api::Message;
 use kelson_api::etcdserverpb::*;

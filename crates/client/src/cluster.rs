@@ -1,5 +1,5 @@
-//! A client of one cluster. It connects to the endpoint that answers first, logs in, and repeats
-//! requests where that is safe.
+//! A client of one cluster. The client connects to the endpoint that answers first, logs in, and
+//! retries requests where that is safe.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Why a request failed, in the words of etcd's Go client, because scripts compare them.
+//! The errors of the client. Their texts are those of etcd's Go client, because scripts compare
+//! them.
 
 use std::error::Error as _;
 use std::fmt;

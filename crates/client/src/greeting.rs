@@ -1,5 +1,5 @@
-//! Tells when a server first answers on a connection. In TLS 1.3 a client learns only then whether
-//! the server has accepted its certificate.
+//! Detects the first bytes that a server sends on a connection. In TLS 1.3, a client cannot know
+//! before then whether the server has accepted its certificate.
 
 use std::io;
 use std::pin::Pin;

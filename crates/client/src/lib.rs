@@ -2,14 +2,14 @@
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `error`: why a request has failed, and whether a repetition can help.
+//! - `error`: why a request has failed, and whether a retry can help.
 //! - `calls`: the path and the response of each request.
-//! - `greeting`: notices that a server has accepted a connection.
-//! - `proxy`: the way through an HTTP proxy.
+//! - `greeting`: detects that a server has accepted a connection.
+//! - `proxy`: connects through an HTTP proxy.
 //! - `connect`: connections to one endpoint.
-//! - `cluster`: requests to any endpoint of a cluster, with login and repetitions.
+//! - `cluster`: requests to any endpoint of a cluster, with login and retries.
 //! - `watch`: a watch that continues when the connection changes.
-//! - `session`: a lease that is renewed in the same way.
+//! - `session`: a lease that is kept alive across changes of the connection.
 
 mod calls;
 mod cluster;

@@ -1,5 +1,5 @@
-//! Opens a TCP connection, through the proxy in `HTTPS_PROXY` unless `NO_PROXY` exempts the endpoint. As in
-//! gRPC for Go, that variable also counts for endpoints without TLS.
+//! Opens a TCP connection, through the proxy in `HTTPS_PROXY` unless `NO_PROXY` exempts the
+//! endpoint. As in gRPC for Go, `HTTPS_PROXY` also applies to endpoints without TLS.
 
 use std::io;
 use std::net::IpAddr;

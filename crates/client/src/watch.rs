@@ -1,5 +1,6 @@
-//! A watch that goes on after a lost connection, a restarted member or a change of leader. It
-//! continues after the last revision that the caller has seen, so no event is lost or repeated.
+//! A watch that resumes after a lost connection, a restart of a member or a change of leader. The
+//! watch continues after the last revision that the caller has seen, so no event is lost or
+//! repeated.
 
 use std::time::Duration;
 

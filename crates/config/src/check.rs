@@ -1,6 +1,7 @@
-//! Validates combinations of settings, with etcd's error texts where etcd has them. It runs when
-//! all settings are known and before any socket or data file is opened. It only looks whether the
-//! member has data, and resolves host names to compare two lists of URLs.
+//! Validates combinations of settings, with etcd's error texts where etcd has them. The validation
+//! runs when all settings are known and before any socket or data file is opened. Its only I/O is
+//! to check whether the member has data, and to resolve host names in order to compare two lists of
+//! URLs.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! Finds the address under which other machines most likely reach this one: that of the network
-//! with the default route. etcd advertises it if it listens on all addresses and no URL to
-//! advertise is given.
+//! Finds the address under which other machines most likely reach this machine, which is its
+//! address on the network with the default route. etcd advertises this address if it listens on all
+//! addresses and no advertise URL is given.
 
 use std::fs;
 use std::net::Ipv4Addr;

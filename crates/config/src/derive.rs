@@ -1,5 +1,5 @@
-//! Converts checked settings into what the other modules take, such as request limits and the
-//! cluster's member list.
+//! Converts validated settings into the types that the other crates use, such as request limits and
+//! the cluster's member list.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Feature gates: etcd's switches for experimental behavior. All of etcd's gate names are accepted,
-//! so that existing manifests parse. A gate that has no effect here says why in its row of
-//! `GATES`, and the server logs that once at startup.
+//! so that existing manifests parse. If a gate has no effect in Kelson, its row in `GATES` gives
+//! the reason, and the server logs that reason once at startup.
 
 use std::collections::BTreeMap;
 

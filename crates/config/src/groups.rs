@@ -1,4 +1,5 @@
-//! What the control groups of the process limit, in both versions of Linux's interface.
+//! Reads the resource limits of the process from its Linux control groups, in both cgroup v1 and
+//! cgroup v2.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! How often a task runs: after a fixed time, or by a cron line, whose times are in UTC. A line means
-//! what it means in a CronJob of Kubernetes.
+//! The schedule of a periodic task: either a fixed interval, or a cron expression whose times are
+//! in UTC. A cron expression has the same meaning as in a Kubernetes CronJob.
 
 use std::time::Duration;
 

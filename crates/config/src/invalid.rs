@@ -1,4 +1,4 @@
-//! The error of every parser and check in this module.
+//! The error type that all parsers and checks in this crate return.
 
 /// Why a value is refused, in a text for the operator. Most texts do not name the flag: the caller
 /// knows it.

@@ -1,15 +1,15 @@
-//! Configuration of one member. [`Config`] has one field and one default for every etcd flag. Nothing
-//! here logs: messages for the log are returned as [`Notice`]s.
+//! Configuration of one member. [`Config`] has one field and one default for every etcd flag.
+//! Nothing here logs: messages for the log are returned as [`Notice`]s.
 //!
 //! Each module uses only those above it in this list:
 //!
 //! - `version`: the versions of etcd and of Kelson that this binary reports.
 //! - `invalid`: the error for a value that cannot be used.
-//! - `nearest`: finds the name that a misspelled one stands for.
+//! - `nearest`: suggests the closest known name for a misspelled name.
 //! - `encoding`: turns the bytes of a file into text.
 //! - `default_host`: the address of this machine that etcd would advertise.
-//! - `groups`: what the control groups of a process limit.
-//! - `memory`: the memory of a member, and the part for its keys.
+//! - `groups`: the cgroup limits of a process.
+//! - `memory`: the memory budget of a member, and the share for its keys.
 //! - `url`: listen and advertise URLs.
 //! - `value`: reads and shows the values of flags, as Go does.
 //! - `size`: sizes with units.
@@ -25,7 +25,8 @@
 //! - `check`: validates the settings before a data file or socket is touched.
 //! - `file`: reads `--config-file`.
 //! - `source`: reads the command line and the environment.
-//! - `member_file`: reads the settings of a member for a command, from the file that starts the member.
+//! - `member_file`: reads the settings of a member for a command, from the file that starts the
+//!   member.
 
 mod check;
 pub mod cipher_suites;

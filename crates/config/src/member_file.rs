@@ -1,6 +1,7 @@
-//! Reads the settings of a member from the file that starts it: an environment file of systemd, etcd's config file,
-//! or the manifest of a static pod. Commands use them in place of flags. Only what the file sets counts, because
-//! a service or an image may have other defaults than this binary.
+//! Reads the settings of a member from the file that starts it: a systemd environment file, etcd's
+//! config file, or the manifest of a static pod. Commands use these settings in place of flags.
+//! Only the settings that the file contains are used, because a service or an image may have
+//! different defaults from this binary.
 
 use std::collections::BTreeMap;
 use std::path::Path;

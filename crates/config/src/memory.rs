@@ -1,4 +1,4 @@
-//! The memory of a member, and the part of it that its keys get.
+//! Determines the memory budget of a member, and the share of that budget for its keys.
 
 use crate::groups::Groups;
 

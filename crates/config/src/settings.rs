@@ -1,6 +1,6 @@
-//! The settings while they are read: sets one flag at a time, by its current name or an old one,
-//! and detects a flag that is given twice. It also says why settings are refused, and with which
-//! exit code.
+//! The settings while they are being parsed. This module sets one flag at a time, by its current
+//! name or an old name, and detects a flag that is given twice. It also defines the errors for
+//! refused settings, and their exit codes.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Parses the text of flags, environment variables and the config file by Go's rules (numbers with
 //! base prefixes, `1m30s`, `T`/`FALSE`), because existing scripts and manifests were written for a
-//! Go program. It knows no flag by name and does no I/O.
+//! Go program. This module is independent of any particular flag and does no I/O.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! The versions that this binary reports: in the Status RPC, in `/version`, with `--version` and
-//! in the metrics. Clients choose features by the etcd version, so it names the version of the
-//! protocol. Kelson's own version is only shown.
+//! The versions that this binary reports: in the Status RPC, in `/version`, with `--version` and in
+//! the metrics. Clients choose features by the etcd version, so the reported etcd version is that
+//! of the implemented protocol. Kelson's own version is only displayed.
 
 /// The etcd version whose behavior this server offers. kube-apiserver (>= 3.5.13) and kubeadm use
 /// it to decide which calls they may make, so it must match the features of this server.

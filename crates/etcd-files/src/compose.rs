@@ -1,5 +1,5 @@
-//! Writes a snapshot file from rows that come one after the other, for example from an older snapshot
-//! and from the changes after it.
+//! Writes a snapshot file from a stream of rows, for example the rows of an older snapshot followed
+//! by the changes since that snapshot.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufWriter, Read, Seek, SeekFrom, Write};

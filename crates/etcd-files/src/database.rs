@@ -1,5 +1,6 @@
-//! The content of etcd's database: its rows and compactions, the summary that `snapshot status`
-//! prints, and the hash of the key space. Only reads.
+//! Reads the content of etcd's database: its rows and compactions, the summary that
+//! `snapshot status` prints, and the hash of the key space. This module never writes to the
+//! database.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! Why a file of etcd, or an entry of its log, cannot be used.
+//! The errors for a file of etcd, or an entry of its log, that cannot be used.
 
 use std::io;
 use std::path::{Path, PathBuf};

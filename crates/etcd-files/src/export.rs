@@ -1,7 +1,7 @@
 //! Exports the state as a data directory with which etcd can start. The database is a snapshot file
-//! that lists the members of the new cluster. The log is empty, and begins after a Raft snapshot with
-//! one entry per member, as after a restore. The directory is built under a
-//! temporary name and renamed when it is complete.
+//! that lists the members of the new cluster. The log is empty, and begins after a Raft snapshot
+//! with one entry per member, as after a restore. The directory is built under a temporary name and
+//! renamed when it is complete.
 
 use std::fs::{self, File};
 use std::path::Path;

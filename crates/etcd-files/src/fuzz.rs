@@ -1,7 +1,8 @@
-//! The bodies of the fuzz targets. That of `etcd_restore` makes a snapshot file with correct checksums from
-//! arbitrary bytes, so that the code after the checks is reached. Then it runs all steps of
-//! `snapshot restore`: digest, status, hash, import, and the first opening of the imported state.
-//! Nothing may panic, and every state that was imported must open and have the content of the file.
+//! The bodies of the fuzz targets. The target `etcd_restore` builds a snapshot file with correct
+//! checksums from arbitrary bytes, so that the code after the checksum checks is reached. The
+//! target then runs all steps of `snapshot restore`: digest, status, hash, import, and the first
+//! opening of the imported state. Nothing may panic, and every state that was imported must open
+//! and have the content of the file.
 
 use std::collections::BTreeMap;
 use std::fs;

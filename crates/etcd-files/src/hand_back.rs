@@ -1,9 +1,10 @@
-//! Turns the data directory of a stopped member into one of etcd, for the same member of the same
-//! cluster, with its vote and its whole log.
+//! Converts the data directory of a stopped member into an etcd data directory for the same member
+//! of the same cluster, including its vote and its whole log.
 //!
-//! etcd's files are built in `member/export.part`. The member belongs to Kelson until the file `moving`
-//! is written there. The logs change places last, so that etcd cannot start on a mixture. A start of
-//! Kelson, or another export, completes a move that was interrupted.
+//! etcd's files are built in `member/export.part`. The member remains a Kelson member until the
+//! file `moving` is written there. The two logs are swapped last, so that etcd cannot start on a
+//! mixture of both sets of files. If the move is interrupted, the next start of Kelson or another
+//! export completes it.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::Write;

@@ -1,4 +1,5 @@
-//! Tells whose files count in a directory that has both etcd's and Kelson's, as it does in a rollback window.
+//! Determines whether etcd or Kelson wrote last in a data directory that contains the files of
+//! both, as it does during a rollback window.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};

@@ -1,23 +1,23 @@
 //! Reads and writes the files of etcd: its database (`member/snap/db`, and snapshot files, which
-//! have the same format) and its write-ahead log. Only `window` changes existing ones. The files are
-//! not trusted: invalid content leads to an error that names the file and the position, and memory
-//! use is bounded by the actual size of the file.
+//! have the same format) and its write-ahead log. Only the module `window` modifies existing files.
+//! The files are not trusted: invalid content leads to an error that names the file and the
+//! position, and memory use is bounded by the actual size of the file.
 //!
 //! Each module uses only those above it:
 //! - `error`: why a file cannot be used.
 //! - `last_writer`: whether etcd or Kelson has run last in a directory that has the files of both.
-//! - `names`: makes text of any name of a user or role.
+//! - `names`: converts the names of users and roles from arbitrary bytes to UTF-8, and back.
 //! - `record`: the records of the log.
 //! - `bolt`: reads the pages and buckets of a database.
 //! - `snapshot`: writes a database file from a view of the state.
-//! - `stand_in`: the `snap/db` of a rollback window, which no tool restores.
+//! - `stand_in`: the placeholder `snap/db` of a rollback window, which no tool can restore.
 //! - `database`: reads the rows of a database, and computes etcd's hashes of them.
-//! - `metadata`: reads its other buckets.
-//! - `release`: which releases of etcd are known.
+//! - `metadata`: reads the other buckets of a database.
+//! - `release`: the supported releases of etcd.
 //! - `compose`: writes a snapshot file from rows of several sources.
 //! - `keys_memory`: how much memory Kelson needs for the keys of a database.
-//! - `quota`: whether etcd has room for the data.
-//! - `notes`: what a member remembers about its moves.
+//! - `quota`: whether the data fit into etcd's quota.
+//! - `notes`: local records about a member's migration from etcd and back.
 //! - `requests`: translates the entries of the log into commands, and back.
 //! - `wal`: reads the log.
 //! - `v2_store`: reads the members in a Raft snapshot.
@@ -25,10 +25,10 @@
 //! - `raft_snapshot`: describes a state as a Raft snapshot of etcd.
 //! - `import`: builds a state from a database.
 //! - `target`: prepares the directory of an import.
-//! - `outside_log`: keeps etcd from a log that is not in the data directory.
+//! - `outside_log`: keeps etcd from starting on a stale log in its `--wal-dir`.
 //! - `window`: keeps etcd's files current after a takeover, so that etcd can start on them again.
-//! - `presence`: finds out what etcd's files mean to a start.
-//! - `hand_back`: gives a member of a running cluster to etcd.
+//! - `presence`: classifies the etcd files that a starting member finds.
+//! - `hand_back`: converts a member of a running cluster back to etcd.
 //! - `export`: creates a data directory for a new cluster of etcd.
 //! - `takeover`: imports beside the files of an etcd, and later replaces them.
 //! - `fuzz`: the bodies of the fuzz targets.

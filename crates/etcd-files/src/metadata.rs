@@ -1,4 +1,5 @@
-//! What the database of etcd 3.4 to 3.7 holds beside the rows: leases, alarms, members, users and roles.
+//! Reads the buckets other than the rows from a database of etcd 3.4 to 3.7: leases, alarms,
+//! members, users and roles.
 
 use kelson_api::Message;
 use kelson_api::authpb::{Role, User};

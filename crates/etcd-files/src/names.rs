@@ -1,6 +1,7 @@
-//! etcd up to 3.6 takes any bytes as the name of a user or role, but the API has them as text. So each
-//! byte that is not UTF-8 becomes the private-use character U+10FF00 plus its value, and turns back in
-//! files for etcd. Such characters in etcd's names are escaped too, so that no two names become one.
+//! Escapes the names of users and roles. etcd up to 3.6 accepts any bytes as such a name, but the
+//! API defines names as UTF-8 strings. Each byte that is not valid UTF-8 is therefore mapped to the
+//! private-use character U+10FF00 plus its value, and is mapped back in files for etcd. If a name
+//! already contains such characters, they are escaped too, so that different names never collide.
 
 use std::borrow::Cow;
 

@@ -1,5 +1,6 @@
-//! Numbers that a member keeps about its move from etcd and back, each in a file of its own in `member`.
-//! They are no part of the state: other members do not get them, and a member starts without them.
+//! Numbers that a member records about its migration from etcd and back, each in a separate file in
+//! the directory `member`. They are not part of the replicated state: other members do not receive
+//! them, and a member can start without them.
 
 use std::path::PathBuf;
 use std::{fs, io};

@@ -1,9 +1,11 @@
-//! The directory of etcd's `--wal-dir`. Kelson keeps no log there. An etcd that is started by mistake
-//! must find neither its old log there, which it would serve without Kelson's writes, nor nothing, with
-//! which it would found a new cluster.
+//! Guards the directory of etcd's `--wal-dir`, in which Kelson keeps no log. If etcd is started by
+//! mistake, it must not find its old log there, because it would then serve data without Kelson's
+//! writes. It must not find an empty directory either, because it would then bootstrap a new
+//! cluster.
 //!
-//! etcd takes any name that ends with `.wal` for a sign of a log, but reads only the files with
-//! numbers. So it fails on the note alone, and ignores the note once its log is back.
+//! Kelson therefore leaves a note file there. etcd treats any file name that ends with `.wal` as
+//! evidence of a log, but reads only the files with numbered names. So etcd fails to start if only
+//! the note is present, and ignores the note once its log has been restored.
 
 use std::fs;
 use std::path::{Path, PathBuf};

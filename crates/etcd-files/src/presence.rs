@@ -1,5 +1,6 @@
-//! Finds out what etcd's files in a data directory mean to a start, and changes nothing. The answer rests on
-//! the contents of etcd's database and log. The record of a rollback window only says where that log is.
+//! Classifies the etcd files that a starting member finds in its data directory, without changing
+//! them. The result is based on the contents of etcd's database and log. The record of a rollback
+//! window is used only to locate that log.
 
 use std::path::{Path, PathBuf};
 

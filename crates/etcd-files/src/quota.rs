@@ -1,5 +1,6 @@
-//! Whether etcd can take writes on a database that Kelson gives it. Kelson's quota counts compressed
-//! files, and etcd's the pages of its database, so the same data can be far below one and above the other.
+//! Checks whether a database that Kelson exports fits into etcd's quota, so that etcd can accept
+//! writes. Kelson's quota counts compressed files, whereas etcd's quota counts the pages of its
+//! database. The same data can therefore be far below Kelson's quota and above etcd's.
 
 use std::fmt;
 

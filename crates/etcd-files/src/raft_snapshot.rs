@@ -1,5 +1,6 @@
 //! The state as a Raft snapshot of etcd: a database, and a description of the log position and the
-//! members. A leader sends both to a member that is far behind, and `hand_back` writes them to disk.
+//! members. A leader sends both to a member that is far behind, and `hand_back` writes them to
+//! disk.
 
 use std::fs::File;
 use std::io::Write;

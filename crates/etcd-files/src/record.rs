@@ -1,4 +1,5 @@
-//! The records of etcd's write-ahead log. Entries and snapshots travel between members in the same form.
+//! The records of etcd's write-ahead log. Members of etcd send entries and snapshots to each other
+//! in the same format.
 
 use kelson_api::Message;
 

@@ -1,5 +1,5 @@
-//! The releases of etcd that Kelson knows. Any other may give its files or its requests another
-//! meaning, so it is refused.
+//! The releases of etcd that Kelson supports. Any other release is refused, because its files or
+//! requests may have a different meaning.
 
 use std::fmt;
 

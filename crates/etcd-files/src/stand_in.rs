@@ -1,8 +1,10 @@
-//! The file `snap/db` within a rollback window. The data are in `INDEX.snap.db`, as when etcd has just
-//! received a snapshot, so a job that copies `snap/db` cannot take old data for current ones.
+//! The placeholder that takes the place of `snap/db` during a rollback window. The real data are in
+//! `INDEX.snap.db`, as if etcd had just received a snapshot. A backup job that copies `snap/db`
+//! therefore cannot mistake outdated data for current data.
 //!
-//! A starting etcd reads only the applied index here. It finds none, and renames the database of its newest
-//! snapshot over this file. A restore reads the members and the rows, and fails on their keys.
+//! A starting etcd reads only the applied index from the placeholder. It finds no index, and so
+//! renames the database of its newest snapshot over the placeholder. A restore reads the members
+//! and the rows of the placeholder, and fails because their keys are invalid.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,10 @@
-//! The data directory of an etcd that Kelson takes over. The new member is built beside etcd's
-//! files, which stay where they are, so that etcd can still be started on them. Only when the
-//! member is about to vote or to take entries, `put_in_place` moves etcd's files aside. With
-//! `open_window`, they stay.
+//! The data directory of an etcd that Kelson takes over. The new member is built next to etcd's
+//! files, which stay in place, so that etcd can still be started on them. `put_in_place` moves
+//! etcd's files aside only when the member is about to vote or to accept log entries. With
+//! `open_window`, etcd's files stay in place even then.
 //!
-//! If `member` is a mount point or a link, everything happens inside it, because its owner wants the
-//! data on that disk.
+//! If the directory `member` is a mount point or a symbolic link, all files are built and moved
+//! inside that directory, because the operator has chosen that disk for the data.
 
 use std::ffi::OsStr;
 use std::fs;

@@ -1,5 +1,6 @@
-//! Finds the keys that clients have in etcd's old store. Kelson has no such store, so a takeover would lose
-//! them. They are in the newest Raft snapshot, and in the log after it.
+//! Finds the keys that clients have written to etcd's v2 store. Kelson has no v2 store, so a
+//! takeover would lose these keys. They are stored in the newest Raft snapshot and in the log after
+//! that snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,5 +1,6 @@
-//! Reads the members from a Raft snapshot of etcd, which has them in the JSON of etcd's old store. Up
-//! to etcd 3.5, this is their only true list: the database may lack promotions, URLs and whole members.
+//! Reads the members from a Raft snapshot of etcd, which stores them in the JSON of the v2 store.
+//! Up to etcd 3.5, the v2 store is the only authoritative member list: the database may lack
+//! promotions, URLs and whole members.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The state of a connection: its limits, windows and streams, and how it ends.
+//! The state of a connection: its limits, flow-control windows and streams, and its shutdown.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

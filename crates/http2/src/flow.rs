@@ -1,4 +1,4 @@
-//! Flow control of what the client sends.
+//! Flow control for the data that the client sends.
 
 /// How much the client may still send, on a stream or on the connection.
 #[derive(Debug)]

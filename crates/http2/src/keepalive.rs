@@ -1,4 +1,4 @@
-//! Finds out whether a silent client is still there.
+//! Keepalive pings, which detect whether an idle client is still reachable.
 
 use std::time::{Duration, Instant};
 

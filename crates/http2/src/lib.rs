@@ -1,22 +1,23 @@
-//! The server's side of an HTTP/2 connection (RFC 9113), without input and output: it takes the
-//! bytes that a client sent and returns requests, and takes responses and returns the bytes to
-//! write. It is made for many small calls on one connection: a response that fits into the windows
-//! goes directly into the output, and all output of a round leaves in one write.
+//! The server side of an HTTP/2 connection (RFC 9113), without I/O. The state machine consumes the
+//! bytes that a client sent and returns requests. It also accepts responses and returns the bytes
+//! to write. It is optimized for many small RPCs on one connection: a response that fits into the
+//! flow-control windows goes directly into the output buffer, and all pending output is sent in a
+//! single write.
 //!
 //! Modules, lowest first. Each imports only those above it:
 //! - `frame`: the frames and how to write them.
 //! - `hpack`: header compression.
 //! - `head`: the headers of a request.
-//! - `flow`: the windows of received data.
-//! - `keepalive`: finds out whether a silent client is still there.
+//! - `flow`: the flow-control windows for received data.
+//! - `keepalive`: detects whether an idle client is still reachable.
 //! - `pings`: limits the pings of a client.
 //! - `streams`: the open streams.
-//! - `connection`: the state of a connection, and its end.
-//! - `send`: responses, and the windows of the client.
-//! - `receive`: what the frames of a client do.
+//! - `connection`: the state of a connection, and its shutdown.
+//! - `send`: sends responses within the client's flow-control windows.
+//! - `receive`: handles the frames that a client sends.
 //!
-//! The caller reads and writes the socket, and runs the requests. It keeps what it needs for a
-//! stream in that stream's slot, `T`.
+//! The caller reads and writes the socket, and runs the requests. The caller can keep its own state
+//! for each stream in a value of type `T`.
 
 mod connection;
 mod flow;

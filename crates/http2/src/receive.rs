@@ -1,4 +1,4 @@
-//! What the frames of a client do to its connection.
+//! Handles the frames that a client sends, and updates the state of the connection.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! What the server sends.
+//! Writes the server's responses into the output buffer, within the client's flow-control windows.
 
 use bytes::Bytes;
 

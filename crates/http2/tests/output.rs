@@ -1,4 +1,4 @@
-//! The memory of output that the socket does not take.
+//! Tests the memory use of output that is buffered because the socket does not accept it.
 
 use std::time::Instant;
 

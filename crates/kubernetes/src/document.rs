@@ -1,5 +1,5 @@
-//! Single fields of a protobuf message or a JSON object. All other bytes stay as they are, so unknown fields and
-//! long numbers survive a change.
+//! Reads and replaces single fields of a protobuf message or a JSON object. All other bytes stay as
+//! they are, so unknown fields and long numbers survive a change.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! The values that an undo makes itself: an earlier version of an object that exists, a pod that starts again, the Lease
-//! of a leader, and the allocation of node ports. All others are written as they were stored.
+//! Builds the values that an undo has to modify before it writes them: an earlier version of an
+//! existing object, a pod that must start again, the Lease of a leader election, and the allocation
+//! of node ports. An undo writes all other values exactly as they were stored.
 
 use std::time::Duration;
 

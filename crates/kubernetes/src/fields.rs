@@ -1,5 +1,6 @@
-//! An object as lines of the form `path: value`, without `managedFields`. In protobuf, only the metadata and a few
-//! fields at the top have names; the others have their numbers.
+//! Formats an object as lines of the form `path: value`, without `managedFields`. For a protobuf
+//! object, only the metadata and a few top-level fields are shown by name. The other fields are
+//! shown by number.
 
 use bytes::Bytes;
 

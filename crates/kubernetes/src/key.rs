@@ -1,4 +1,4 @@
-//! Where kube-apiserver keeps an object.
+//! Parses the keys under which kube-apiserver stores its objects.
 
 use crate::resources::{DEFINITIONS, Resource};
 

@@ -1,4 +1,5 @@
-//! The few fields of single kinds that an undo reads, with their numbers in protobuf and their names in JSON.
+//! The few kind-specific fields that an undo reads, with their protobuf field numbers and their
+//! JSON names.
 
 use std::collections::BTreeMap;
 

@@ -1,16 +1,18 @@
-//! How kube-apiserver stores its objects. Only commands and restores use this; a member treats all values as bytes.
-//! It has no schemas: the few numbers of fields are those of the `generated.proto` files of Kubernetes.
+//! The formats in which kube-apiserver stores its objects. Only commands and restores use this
+//! crate; a member treats all values as bytes. The crate contains no schemas. The few field numbers
+//! that it uses come from the `generated.proto` files of Kubernetes.
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `document`: reads and replaces single fields of protobuf and JSON, and leaves all other bytes alone.
+//! - `document`: reads and replaces single fields of protobuf and JSON, and leaves all other bytes
+//!   alone.
 //! - `stored`: the encodings of a value.
 //! - `resources`: the names of resources in keys and in kubectl.
 //! - `key`: the parts of a key.
 //! - `kinds`: the messages of single kinds.
 //! - `object`: the fields of an object that an undo needs.
 //! - `fields`: all fields of an object, as lines for a diff.
-//! - `edit`: the values that an undo makes itself.
+//! - `edit`: the values that an undo modifies before it writes them.
 
 mod document;
 mod edit;

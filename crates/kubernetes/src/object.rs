@@ -1,4 +1,4 @@
-//! The fields of an object that tell what it is, whose it is, and when it was written.
+//! The fields that identify an object, its owners, and the time at which it was written.
 
 use std::borrow::Cow;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! The names of resources: as they stand in keys, and as kubectl takes them.
+//! The names of Kubernetes resources, both as they appear in keys and as kubectl accepts them.
 
 use std::collections::BTreeMap;
 

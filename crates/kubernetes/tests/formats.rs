@@ -1,4 +1,4 @@
-//! The formats of kube-apiserver, with values that its version 1.34.3 has written.
+//! Tests the storage formats of kube-apiserver, with values that kube-apiserver 1.34.3 has written.
 
 use std::io::Write;
 use std::time::Duration;

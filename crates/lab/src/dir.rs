@@ -1,5 +1,6 @@
 //! The directory of a lab: the record of its settings and members, a lock against a second lab, and
-//! `--reset`. Deletes only files that a lab creates, and only in a directory that has a lab's record.
+//! `--reset`. Deletes only files that a lab creates, and only in a directory that has a lab's
+//! record.
 //!
 //! ```text
 //! lab.json      the record: settings and members          m1/      data directory of member 1

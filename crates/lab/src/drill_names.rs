@@ -1,4 +1,4 @@
-//! The names of the drills, and the words after `kelson lab drill`.
+//! The names of the drills, and the arguments of `kelson lab drill`.
 
 /// A bad day that can be played.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,5 @@
-//! Command lines for the user to copy: the client and kube-apiserver for this lab, and the lab's own
-//! commands for another shell.
+//! Command lines for the user to copy: the client and kube-apiserver for this lab, and the lab's
+//! own commands for another shell.
 
 use std::path::Path;
 

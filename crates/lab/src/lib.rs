@@ -1,8 +1,8 @@
 //! `kelson lab`: runs a whole cluster on this machine, for trying it out and testing failures. The
 //! lab is a parent process. It starts the members as child processes with etcd's flags, forwards
 //! their peer traffic so that it can be cut, polls their state, and accepts commands from the
-//! keyboard, standard input and other shells. It serves no clients. Members do not know about the
-//! lab: it only uses their public APIs.
+//! keyboard, standard input and other shells. It serves no clients. Members contain no code for the
+//! lab, which uses only their public APIs.
 //!
 //! Each module uses only those above it in this list:
 //!
@@ -24,7 +24,7 @@
 //! - `screen`: the live view in a terminal.
 //! - `host`: the main loop that owns the state.
 //! - `actions`: the effect of each command.
-//! - `drill`: failures and their repair, played on a lab.
+//! - `drill`: rehearses failures and their repair on a lab.
 
 mod actions;
 mod args;

@@ -1,7 +1,7 @@
 //! Forwards the traffic between members, so that the lab can cut it without privileges. The peer
 //! URL that a member advertises is a port of the lab, which forwards to the port on which the
-//! member listens. The kernel's socket tables tell which member opened a connection (`sockets`), so
-//! the traffic of an isolated member is cut in both directions.
+//! member listens. The lab looks up in the kernel's socket tables which member opened a connection
+//! (`sockets`), so the traffic of an isolated member is cut in both directions.
 //!
 //! A cut behaves like a network that loses every packet: connections stay open, but no data passes.
 //! When the isolation ends, they continue. If it lasts longer than [`FROZEN_MAX`], they are closed,

@@ -1,6 +1,7 @@
 //! Finds out which member opened a connection on loopback. All members share one IP address, so the
-//! kernel's tables have to tell: the client's port leads to the inode of its socket, and the inode
-//! to the process that has it open. This needs no privileges for processes of the same user.
+//! lookup uses the kernel's socket tables: the client's port identifies the inode of its socket,
+//! and the inode identifies the process that has the socket open. This needs no privileges for
+//! processes of the same user.
 
 use std::net::SocketAddr;
 

@@ -1,12 +1,13 @@
-//! Brings a member from its data directory to a running [`kelson_raft::Node`], and works on the files of a
-//! stopped one. A start and the tools gather the same facts and ask the same plan.
+//! Brings a member from its data directory to a running [`kelson_raft::Node`], and works on the
+//! files of a stopped member. A starting member and the offline tools gather the same facts and use
+//! the same planning function.
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `plan`: decides from facts what a start does.
+//! - `plan`: decides the next step of a start from the gathered facts.
 //! - `files`: gathers the facts, and opens a member's own files.
 //! - `tools`: checks, restores, recovers and migrates a member that does not run.
-//! - `start`: takes the steps of the plan, and starts consensus.
+//! - `start`: performs the steps of the plan, and starts consensus.
 
 mod files;
 mod plan;

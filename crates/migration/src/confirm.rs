@@ -1,8 +1,10 @@
-//! Compares who votes, by the files of an etcd, with what the running members say. A member that counts
-//! other voters than they do could commit what they never get.
+//! Compares the voters that are recorded in etcd's files with the voters that the running members
+//! report. A member with a different set of voters could commit entries that the other members
+//! never receive.
 //!
-//! The others may be ahead of this member or behind it, so only a difference that no lag explains is a
-//! contradiction. A member that does not answer is none: a cluster must come up without it.
+//! The other members may be ahead of this member or behind it, so only a difference that
+//! replication lag cannot explain counts as a contradiction. A member that does not answer is not a
+//! contradiction, because a cluster must be able to start without that member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,6 +1,7 @@
-//! Log entries in a cluster with members of etcd. Such an entry has two forms: etcd's bytes, and their
-//! translation. The log keeps both, the original as field 2 of the `Batch`. So Kelson applies what etcd
-//! applies, and passes on to an etcd exactly what another one has written.
+//! Log entries in a cluster in which some members run etcd. Such an entry has two forms: etcd's
+//! original bytes, and their translation into commands. The log keeps both forms, the original as
+//! field 2 of the `Batch`. Kelson therefore applies what etcd applies, and replicates to an etcd
+//! member exactly the bytes that another etcd member has written.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Why the files of an etcd did not become those of a member.
+//! The errors with which the takeover of etcd's files can fail.
 
 use kelson_etcd_files::{EtcdFileError, ImportError};
 use kelson_raft::StartError;

@@ -1,6 +1,7 @@
 //! `kelson export`: writes the state of a stopped member as a data directory for etcd. Like
-//! `restore`, it creates one member of a new cluster. For several members, run it once for each on
-//! the same state. With `--in-place`, the member stays what it is in its cluster, and only runs etcd.
+//! `restore`, the command creates one member of a new cluster. For several members, run it once for
+//! each on the same state. With `--in-place`, the member keeps its identity in its existing
+//! cluster, and only switches to running etcd.
 
 use std::fs;
 use std::io::{self, Write};

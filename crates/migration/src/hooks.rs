@@ -1,4 +1,4 @@
-//! Plugs a migration into consensus.
+//! Implements the hooks through which the consensus layer calls the migration code.
 
 use kelson_raft::Hooks;
 

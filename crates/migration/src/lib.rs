@@ -1,6 +1,7 @@
-//! The migration from etcd and back: the takeover of its files, clusters in which some members run etcd, the
-//! rollback window and the export. [`hooks()`] plugs a member's share of it into consensus. `kelson-etcd-files`
-//! has the formats of the files, and `kelson-member` decides when a start takes them over.
+//! The migration from etcd and back: the takeover of etcd's files, clusters in which some members
+//! run etcd, the rollback window and the export. [`hooks()`] connects the parts that run inside a
+//! member to the consensus layer. `kelson-etcd-files` implements the file formats, and
+//! `kelson-member` decides when a starting member takes over etcd's files.
 //!
 //! Each module uses only those above it in this list:
 //!
@@ -10,13 +11,13 @@
 //! - `outside`: etcd's `--wal-dir`, and the files that keep an etcd from starting by mistake.
 //! - `seed`: writes identity, vote and log of a member that starts with existing data.
 //! - `roster`: finds the members in etcd's records.
-//! - `confirm`: compares them with what the running members say.
+//! - `confirm`: compares those members with the members that the running cluster reports.
 //! - `export`: writes a stopped member as a data directory for etcd.
 //! - `takeover`: makes a member from the data directory of an etcd.
 //! - `rollback`: keeps etcd's files current during the rollback window.
 //! - `mixed`: the policy of a mixed cluster.
 //! - `peers`: translates the messages to and from members that run etcd.
-//! - `hooks`: hands all of that to consensus.
+//! - `hooks`: connects the other modules to the consensus layer.
 
 mod confirm;
 mod entry;

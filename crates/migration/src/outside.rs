@@ -1,4 +1,5 @@
-//! The directory of etcd's `--wal-dir`, and the files that keep an etcd from starting in a member's place.
+//! Manages the directory of etcd's `--wal-dir`, and the guard files that keep etcd from starting in
+//! place of a Kelson member.
 
 use kelson_etcd_files::OutsideLog;
 use kelson_raft::{NodeConfig, OpenedFiles};

@@ -1,5 +1,6 @@
-//! Keeps the rollback window of this member: passes the changes of the log on in etcd's form, renews etcd's
-//! database, and ends the window when the cluster has decided that or when it would cost availability.
+//! Maintains the rollback window of this member: copies the changes of the log to etcd's log in
+//! etcd's format, refreshes etcd's database, and ends the window when the cluster has decided to
+//! end it or when keeping it would reduce availability.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

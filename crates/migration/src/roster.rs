@@ -1,12 +1,13 @@
-//! Finds the members in etcd's records. Who votes comes from Raft's own record: the newest Raft snapshot,
-//! and the changes in the log after it.
+//! Finds the members in etcd's files. The set of voters comes from Raft's own records: the newest
+//! Raft snapshot, and the membership changes in the log after that snapshot.
 //!
 //! | cluster version | names, URLs, removed ids | why |
 //! |---|---|---|
 //! | up to 3.5 | the same snapshot and log | etcd never reads the table in its database. 3.5.1 to 3.5.19 update no row there, and a restore by 3.4 leaves the rows of the lost cluster |
 //! | from 3.6 | the table in the database, unless a restore by 3.4 has just left it | etcd reads it, and takes promotions and publications from the log |
 //!
-//! The key `confState` of the database does not count by itself: a restore leaves that of the lost cluster.
+//! The key `confState` in the database is not trusted on its own, because a restore leaves the
+//! value of the lost cluster in place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

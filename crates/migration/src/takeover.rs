@@ -7,9 +7,10 @@
 //! be taken over one after the other. As after a restart, they then agree on which entries are
 //! committed.
 //!
-//! With a rollback window, etcd's files stay in place. Without one, they stay until the member has to
-//! write a vote or an entry, so that an operator who goes back to etcd gets the old member.
-//! Before the first vote or entry, the node ends, and its next start moves etcd's files aside.
+//! With a rollback window, etcd's files stay in place. Without a rollback window, they stay until
+//! the member has to write a vote or an entry, so that an operator who goes back to etcd gets the
+//! old member. Before the first vote or entry, the node shuts down, and its next start moves etcd's
+//! files aside.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};

@@ -1,4 +1,5 @@
-//! Opens byte streams to members by URL: TCP or Unix socket, with TLS if the URL says so.
+//! Opens byte streams to members by URL: TCP or Unix socket, with TLS if the URL's scheme requires
+//! it.
 
 use std::collections::HashMap;
 use std::io;

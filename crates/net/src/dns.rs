@@ -1,5 +1,6 @@
-//! The lookups that the system's resolver cannot do: SRV records, and all PTR records of an address. They follow
-//! Go's resolver, which asks one server at a time, in the order of `/etc/resolv.conf`.
+//! The DNS lookups that the system's resolver cannot do: SRV records, and all PTR records of an
+//! address. Like Go's resolver, this module queries one server at a time, in the order of
+//! `/etc/resolv.conf`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

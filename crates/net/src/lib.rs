@@ -1,9 +1,9 @@
-//! Names, certificates and tokens, for members and for clients.
+//! Name resolution, TLS certificates and auth tokens, for members and for clients.
 //!
 //! Each module uses only those above it in this list:
 //!
 //! - `resolv_conf`: reads `/etc/resolv.conf`.
-//! - `dns`: asks name servers what the C library cannot ask.
+//! - `dns`: the DNS queries that the C library does not support.
 //! - `srv`: finds the members of a new cluster by SRV records.
 //! - `tls`: TLS for both ends of a connection, with etcd's rules for certificates.
 //! - `dial`: opens connections to members.

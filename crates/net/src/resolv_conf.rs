@@ -1,5 +1,5 @@
-//! Reads `/etc/resolv.conf` by the rules of Go's resolver, which etcd uses. No file is an error: a line that
-//! makes no sense is ignored, and what is missing gets its default.
+//! Reads `/etc/resolv.conf` by the rules of Go's resolver, which etcd uses. Parsing never fails: an
+//! invalid line is ignored, and a missing setting gets its default.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! What has happened to a member, and the file `member/events`, with one event on each line, as JSON. No
-//! member needs the file to run, so new lines are not synced, and a damaged line is left out.
+//! The events of a member, and the file `member/events`, which stores one event per line as JSON. A
+//! member does not need the file to run, so new lines are not synced, and a damaged line is
+//! skipped.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};

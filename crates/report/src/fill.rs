@@ -1,4 +1,5 @@
-//! Turns the figures by prefix into the part of a report that says what fills the store.
+//! Turns the usage statistics by key prefix into the section of a report that shows which keys fill
+//! the store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,18 +1,19 @@
-//! What a cluster says about itself, and how that is shown. The server fills a report in, and the commands
-//! combine and print reports. This crate opens no socket and knows no running member.
+//! Diagnostic reports about a cluster: their data model, their analysis and their presentation. The
+//! server fills in a report, and the commands combine and print reports. This crate opens no socket
+//! and has no access to a running member.
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `text`: shows the bytes of clients, sizes and times as text.
+//! - `text`: formats keys and other client data, sizes and times as text.
 //! - `majority`: which members have the wrong data, from their hashes.
-//! - `events`: what has happened to a member, and the file that keeps it.
+//! - `events`: the events of a member, and the file that stores them.
 //! - `model`: a report as JSON.
-//! - `fill`: what fills a store.
+//! - `fill`: which key prefixes fill a store.
 //! - `timeline`: the events of all members in one order.
-//! - `tables`: lays a report out.
+//! - `tables`: formats a report as tables.
 //! - `keys`: the findings about members whose keys differ.
-//! - `findings`: what is wrong, derived from a report.
-//! - `views`: makes one report of those of several members.
+//! - `findings`: the problems that are derived from a report.
+//! - `views`: merges the reports of several members into one.
 
 pub mod events;
 mod fill;

@@ -1,5 +1,6 @@
-//! Says which members have the wrong data, from their hashes. Only a hash that most voters have is known
-//! to be right: a learner has no say, a silent voter agrees with nobody, and a tie decides nothing.
+//! Determines from the members' hashes which members have diverged. A hash counts as correct only
+//! if a majority of the voters has it. Learners are not counted, a voter that did not respond
+//! matches no hash, and a tie gives no result.
 
 use std::collections::BTreeMap;
 

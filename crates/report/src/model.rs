@@ -1,5 +1,5 @@
-//! A report as JSON. Members and tools of other versions read it, so fields are only added. Keys and
-//! other texts of clients have passed `text::shown`.
+//! The JSON model of a report. Members and tools of other versions read this JSON, so fields may
+//! only be added. Keys and other strings from clients have already been escaped by `text::shown`.
 #![allow(missing_docs, reason = "most fields have their meaning and their unit in their name")]
 
 use std::collections::BTreeMap;

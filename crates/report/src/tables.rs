@@ -1,4 +1,4 @@
-//! Lays a report out as tables, so that the page and the terminal show the same.
+//! Formats a report as tables, so that the status page and the terminal show the same content.
 
 use std::time::{Duration, UNIX_EPOCH};
 

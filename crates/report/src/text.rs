@@ -1,5 +1,6 @@
-//! Formats keys, other bytes of clients, sizes and times for people. Control characters are escaped, so
-//! that a key can neither steer a terminal nor look like another key.
+//! Formats keys, other bytes from clients, sizes and times for display. Control characters are
+//! escaped, so that a key can neither send escape sequences to a terminal nor look like another
+//! key.
 
 use std::borrow::Cow;
 use std::time::SystemTime;

@@ -1,4 +1,5 @@
-//! Makes one time line of the events of all members. What several of them tell stands once, with their names.
+//! Merges the events of all members into one timeline. An event that several members report appears
+//! once, with the names of those members.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,5 @@
-//! Makes one report of those that several members have given. They differ while members cannot reach each
-//! other, and a member that is cut off takes all others for dead.
+//! Merges the reports of several members into one report. The reports differ while members cannot
+//! reach each other, because an isolated member reports all other members as down.
 
 use crate::findings;
 use crate::model::{Member, Report};

@@ -1,4 +1,4 @@
-//! Free ports, waits, and bytes as text.
+//! Small test helpers: finding free ports, waiting for conditions, and formatting bytes as text.
 
 use std::fmt::Display;
 use std::io::ErrorKind;

@@ -1,5 +1,5 @@
-//! What tests and measurements share. It treats Kelson and etcd alike, and the product does not depend
-//! on it.
+//! Helpers that tests and benchmarks share. This crate treats Kelson and etcd alike, and the
+//! product does not depend on it.
 //!
 //! Each module uses only those above it in this list:
 //!
@@ -7,12 +7,12 @@
 //! - `tree`: lists, reads and copies directory trees.
 //! - `certs`: certificates.
 //! - `http`: plain HTTP requests.
-//! - `page`: orders for the library that injects faults into system calls.
+//! - `page`: controls the library that injects faults into system calls.
 //! - `stall`: stalls single threads of a process, or its syncs.
 //! - `member`: one member as a process.
 //! - `cluster`: several members.
-//! - `proxy`: a TCP proxy that holds bytes back.
-//! - `ledger`: writes, and finds out whether an acknowledged write is lost.
+//! - `proxy`: a TCP proxy that can suspend its traffic.
+//! - `ledger`: writes keys, and checks that no acknowledged write is lost.
 
 mod basics;
 pub mod certs;

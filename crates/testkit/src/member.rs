@@ -1,5 +1,6 @@
-//! One member as a process, either etcd or Kelson, by default on loopback ports of its own. Dropping it kills the
-//! process. A method panics with the end of the member's log, unless its name begins with `try`.
+//! One member as a process, either etcd or Kelson, by default on its own loopback ports. Dropping
+//! the handle kills the process. If a method fails, it panics with the last lines of the member's
+//! log, unless its name begins with `try`.
 
 use std::fs::{self, OpenOptions};
 use std::io;

@@ -1,6 +1,6 @@
-//! The memory page that controls the fault library (`jepsen/shim`) preloaded into one member. Faults
-//! write orders into the page, and the library counts there how many calls it affected. This module
-//! accesses the page only as a file.
+//! The shared memory page that controls the fault library (`jepsen/shim`) preloaded into one
+//! member. A test writes the faults to inject into the page, and the library counts there how many
+//! calls it has affected. This module accesses the page only as a file.
 
 use std::fs::File;
 use std::io;

@@ -1,4 +1,5 @@
-//! A TCP proxy that holds bytes back, so that a test can split the network without privileges.
+//! A TCP proxy that can suspend its traffic, so that a test can partition the network without
+//! privileges.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,5 +1,6 @@
-//! Stalls single threads of a process while its others run on, or delays its syncs. strace holds each thread at a
-//! system call, and lets it go when it is killed. Unlike the preloaded library, it works for etcd too.
+//! Stalls single threads of a process while its other threads keep running, or delays its fsync
+//! calls. strace holds each stalled thread at a system call, and the thread resumes when strace is
+//! killed. Unlike the preloaded fault library, this method also works for etcd.
 
 use std::io;
 use std::process::{Child, Command, Stdio};

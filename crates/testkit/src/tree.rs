@@ -1,4 +1,5 @@
-//! Directory trees. Their files may come and go meanwhile, and a missing directory is empty.
+//! Lists, reads and copies directory trees. Files may be created or removed during an operation,
+//! and a missing directory counts as empty.
 
 use std::fs;
 use std::path::{Path, PathBuf};

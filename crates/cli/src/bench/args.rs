@@ -1,5 +1,5 @@
-//! The command line of `kelson bench`. Commands and flags have the names, meanings and defaults of
-//! etcd's `benchmark`, as far as that has them.
+//! The command line of `kelson bench`. Commands and flags that also exist in etcd's `benchmark`
+//! have the same names, meanings and defaults.
 
 use std::time::Duration;
 

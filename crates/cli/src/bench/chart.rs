@@ -1,4 +1,5 @@
-//! Draws lines as SVG. It is written by hand, because a few lines do not need a library.
+//! Draws line charts as SVG. The SVG is generated directly, because these simple charts do not need
+//! a library.
 
 use std::fmt::Write as _;
 

@@ -1,5 +1,6 @@
-//! One connection with its clients and watchers. All requests of a round leave in one write. If the
-//! connection breaks, the calls on it have failed, and the clients go on over another one.
+//! One connection of the benchmark, with the clients and watchers that use it. All requests of one
+//! event loop iteration are sent in a single write. If the connection breaks, its pending RPCs
+//! fail, and the clients continue on another connection.
 
 use std::cell::RefCell;
 use std::convert::Infallible;

@@ -1,4 +1,5 @@
-//! Runs a plan: starts the threads with their connections, the clock, and ends all of it.
+//! Runs a benchmark plan: starts the threads with their connections, measures the time, and stops
+//! the threads at the end.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

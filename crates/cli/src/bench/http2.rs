@@ -1,6 +1,6 @@
-//! The client's side of an HTTP/2 connection with gRPC calls, without input and output: it takes the
-//! bytes that the server sent, and appends those to write. It has as many lanes as there may be calls
-//! at the same time; a lane is used again for the next call.
+//! The client side of an HTTP/2 connection for gRPC, without I/O. The state machine consumes the
+//! bytes that the server sent, and appends the bytes to send to a buffer. It has one slot, called a
+//! lane, for each concurrent RPC, and reuses a lane for the next RPC.
 
 use kelson_api::Message;
 use kelson_http2::frame::{self, FrameHeader, HEADER_LEN, PAYLOAD_MAX, flag, kind, setting};

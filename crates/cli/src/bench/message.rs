@@ -1,4 +1,4 @@
-//! The bytes of a gRPC message: a prefix, and the fields in protobuf.
+//! The wire format of a gRPC message: a length prefix, followed by the protobuf fields.
 
 use bytes::Buf;
 use kelson_api::Message;

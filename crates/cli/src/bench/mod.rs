@@ -1,11 +1,11 @@
 //! `kelson bench`: measures a cluster of etcd or Kelson, with the commands and flags of etcd's
-//! `benchmark`. Its requests cost so little that even on the machine of the server, the server is the
-//! limit: they need no HTTP library, and all of a round leave in one write.
+//! `benchmark`. The client is so cheap that the server is the bottleneck even when both run on one
+//! machine: the client uses no HTTP library, and sends all pending requests in a single write.
 //!
-//! `args` has the flags, and `plans` turns a command into the calls and watchers of a `run`. `engine`
-//! runs them on `connection`s, as `message`s over `http2`, which may end in a `refusal`; `work` knows the
-//! requests and what their responses must say. `report`, `plot` and `chart` show the result. `replay` is
-//! `kube --nodes`, which has a schedule of its own.
+//! `args` defines the flags, and `plans` turns a command into the RPCs and watchers of a `run`.
+//! `engine` runs them on `connection`s, which send `message`s over `http2`. `refusal` describes a
+//! failed RPC. `work` builds the requests and validates their responses. `report`, `plot` and
+//! `chart` show the result. `replay` implements `kube --nodes`, which has its own schedule.
 
 mod args;
 mod chart;

@@ -1,4 +1,4 @@
-//! The bytes that wait for a socket.
+//! A buffer for the bytes that are waiting to be written to a socket.
 
 use std::io;
 use std::pin::Pin;

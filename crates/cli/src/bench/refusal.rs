@@ -1,4 +1,4 @@
-//! Why a call has failed, as the headers of its response say.
+//! The error of a failed RPC, parsed from the headers of its response.
 
 use kelson_http2::hpack::Field;
 use tonic::Code;

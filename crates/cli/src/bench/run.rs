@@ -1,4 +1,5 @@
-//! One run: the calls to make, the watchers beside them, and what all connections share meanwhile.
+//! One benchmark run: the RPCs to send, the watchers that run alongside them, and the state that
+//! all connections share.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;

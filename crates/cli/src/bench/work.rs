@@ -1,4 +1,4 @@
-//! What each kind of load sends, and what the responses must say.
+//! Builds the requests of each workload, and validates the responses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

@@ -1,5 +1,5 @@
-//! The built binary as scripts and service managers see it: exit codes, `--version`, `--help`, the
-//! end by a signal, and the messages for each.
+//! Tests the behavior of the binary that scripts and service managers depend on: exit codes,
+//! `--version`, `--help`, termination by a signal, and the messages for each.
 
 use std::net::TcpListener;
 use std::os::unix::ffi::OsStrExt;

@@ -1,5 +1,5 @@
-//! Runs the client of this binary, `kelson ctl`, against members that the tests start. What
-//! etcdctl prints is compared by `cargo xtask interop`.
+//! Runs the client of this binary, `kelson ctl`, against members that the tests start.
+//! `cargo xtask interop` compares the output with that of etcdctl.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! What scripts, probes and dashboards see of a member that starts: lines of the log, and a metric.
+//! Tests the log lines and the metric by which scripts, probes and dashboards observe a starting
+//! member.
 
 use std::io::Write;
 use std::net::TcpStream;

@@ -1,5 +1,5 @@
-//! Config files as people and editors save them: each is read as etcd reads it, or refused with the
-//! line and the reason.
+//! Tests config files in the forms in which people and editors save them. Each file must be read as
+//! etcd reads it, or be refused with the line and the reason.
 
 use std::time::Duration;
 

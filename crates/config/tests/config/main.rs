@@ -1,4 +1,5 @@
-//! How flags, variables and config files become settings, and what is refused.
+//! Tests how flags, environment variables and config files are parsed into settings, and which
+//! settings are refused.
 
 mod files;
 mod flags;

@@ -1,6 +1,7 @@
-//! Turns a command into a request for etcd's log. etcd panics on a request that it does not know,
-//! again at each start. So only the kinds listed here are written, all of which etcd 3.5 to 3.7 apply,
-//! and each is translated back before it may enter a log.
+//! Encodes a command as a request for etcd's log. etcd panics on an unknown request, and panics
+//! again at each restart. This module therefore writes only the kinds of request that are listed
+//! here, all of which etcd 3.5 to 3.7 apply. As a check, each request is translated back into a
+//! command before it may enter a log.
 
 use bytes::Bytes;
 use kelson_api::command::command::Op;

@@ -1,7 +1,7 @@
 //! Translates the entries of etcd's log into commands: the requests of the v3 API, the requests of
-//! the v2 API that still matter, and membership changes. When etcd checks the permissions of a
-//! request as it applies it, the command gets the user of that request, so that it succeeds or
-//! fails in the same way here. `encode` goes the other way.
+//! the v2 API that still matter, and membership changes. If etcd checks the permissions of a
+//! request when it applies the request, the command carries the user of that request, so that it
+//! succeeds or fails in the same way in Kelson. `encode` translates commands into requests.
 
 mod encode;
 mod messages;

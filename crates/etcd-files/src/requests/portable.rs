@@ -1,12 +1,13 @@
-//! Gives a transaction a form that all releases of etcd apply as Kelson does. They differ in what they
-//! check before they apply it:
+//! Rewrites a transaction into a form that all releases of etcd apply in the same way as Kelson.
+//! The releases differ in the checks that they make before they apply a transaction:
 //!
-//! - 3.5 and 3.6 skip the reads on every member but the one that the client has asked. So they would apply
-//!   the writes of a transaction that a failing read makes Kelson refuse. They skip no nested reads.
-//! - Releases before 3.5.33, 3.6.14 and 3.7.1 let nested puts pass a NOSPACE alarm, and the oldest of them
-//!   check no permissions of nested operations.
-//! - Whether a user may name a range that ends before its start depends on the shape of etcd's tree of
-//!   permissions.
+//! - 3.5 and 3.6 skip the range operations on every member except the member that serves the
+//!   client. They would therefore apply the writes of a transaction that Kelson refuses because one
+//!   of its ranges fails. They do not skip ranges in nested transactions.
+//! - Releases before 3.5.33, 3.6.14 and 3.7.1 let nested puts pass a NOSPACE alarm, and the oldest
+//!   of them check no permissions of nested operations.
+//! - Whether a user may name a range that ends before its start depends on the shape of etcd's tree
+//!   of permissions.
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::request_op::Request;

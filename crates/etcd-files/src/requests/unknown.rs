@@ -1,5 +1,6 @@
-//! etcd logs the unknown fields of a client's request as they came, and Go skips some that prost refuses:
-//! deep or unbalanced groups, overlong numbers, and known fields of another wire type.
+//! Handles unknown protobuf fields in etcd's log. etcd logs the unknown fields of a client's
+//! request unchanged, and Go's decoder skips some fields that prost rejects: deeply nested or
+//! unbalanced groups, overlong varints, and known fields with another wire type.
 
 use kelson_api::Message;
 use kelson_api::nested::decode_txn;

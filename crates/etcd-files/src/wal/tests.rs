@@ -1,4 +1,4 @@
-//! The reader of etcd's log, on files made of single records.
+//! Tests the reader of etcd's log on files that are assembled from single records.
 
 use super::*;
 

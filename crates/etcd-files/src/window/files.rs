@@ -1,5 +1,5 @@
-//! Opens a rollback window in the directory `member`, replaces etcd's database in it, and closes it. Each
-//! function can be interrupted at any step.
+//! Opens a rollback window in the directory `member`, replaces etcd's database in it, and closes
+//! it. Each function can be interrupted at any step.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

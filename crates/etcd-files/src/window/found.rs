@@ -1,4 +1,5 @@
-//! etcd's files of a rollback window, as a start finds them. They are locked, and unchanged.
+//! The etcd files of a rollback window that a starting member finds. The files are locked, but not
+//! modified.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! Appends to etcd's log. Whatever is on disk after a crash is a log that etcd could have written itself.
+//! Appends to etcd's log. Whatever is on disk after a crash is a log that etcd could have written
+//! itself.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

@@ -1,13 +1,14 @@
-//! The rollback window: after a takeover, etcd's files stay in place and current, so that etcd can start on
-//! them at any moment. docs/internals/MIGRATION.md has the design.
+//! The rollback window: after a takeover, etcd's files stay in place and are kept up to date, so
+//! that etcd can start on them at any moment. docs/internals/MIGRATION.md describes the design.
 //!
 //! Invariants while the window is open:
-//! - etcd's log has each vote and entry before Kelson's log calls it durable.
+//! - Each vote and entry is in etcd's log before Kelson's log reports it as durable.
 //! - etcd's database and log together have the whole state, after each step and after a power cut.
 //! - Kelson holds etcd's locks.
-//! - `snap/db` is a stand-in, because the database lags behind the log.
+//! - `snap/db` is a placeholder, because the database lags behind the log.
 //!
-//! The window ends with one rename, which makes etcd fail. Only then may its files fall behind.
+//! The window ends with a single rename, after which etcd fails to start. Only then may etcd's
+//! files become outdated.
 
 mod files;
 mod found;

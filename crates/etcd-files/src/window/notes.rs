@@ -1,5 +1,6 @@
-//! What a member notes about its rollback window beside the record: how much of its time has passed, and why
-//! it was given up. A member starts without either.
+//! Additional files that a member keeps next to the record of its rollback window: how much of the
+//! window's time has elapsed, and why the window was abandoned. A member can start without either
+//! file.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The fields that both sides know from the start (RFC 7541, appendix A).
+//! The static table of header fields (RFC 7541, appendix A).
 
 use std::sync::LazyLock;
 

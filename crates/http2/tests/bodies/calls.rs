@@ -1,6 +1,7 @@
-//! Calls of the client `h2` to this server, in memory. The input decides about the calls, the
-//! windows, and how the bytes are cut. Each response must arrive whole and in order unless its call
-//! was given up, and at the end the server must hold nothing.
+//! Sends requests from the client `h2` to this server, in memory. The fuzz input determines the
+//! requests, the flow-control windows, and how the byte stream is split. Each response must arrive
+//! complete and in order unless its request was canceled, and at the end the server must have
+//! released all state.
 
 use std::future::poll_fn;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Drills in which data come back from a scheduled backup.
+//! Drills in which lost data are restored from a scheduled backup.
 
 use std::fs;
 use std::time::Instant;

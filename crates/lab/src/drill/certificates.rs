@@ -1,4 +1,4 @@
-//! The drill in which the certificates of all members run out.
+//! The drill in which the certificates of all members expire.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! A client that follows the keys of the load as an informer of Kubernetes does: it reads them once,
-//! and then watches. It reads them again only if the history that it needs is gone.
+//! A client that follows the keys of the load like a Kubernetes informer: it lists the keys once,
+//! and then watches them. It lists them again only if the history that it needs has been compacted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The drill in which the volume of a member is full. It needs a small volume, which only root can
-//! mount. Without it, the quota of the database stands in.
+//! The drill in which the volume of a member is full. The drill needs a small volume, which only
+//! root can mount. Without such a volume, the drill exhausts the quota of the database instead.
 
 use std::ffi::CString;
 use std::fs::{self, File};

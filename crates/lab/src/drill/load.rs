@@ -1,6 +1,6 @@
-//! Clients that write all the time and remember what was acknowledged. Each write has a key of its
-//! own, so a lost one leaves a gap. While no write is acknowledged, the service is away. Another
-//! client follows all keys.
+//! Clients that write continuously and record which writes were acknowledged. Each write has its
+//! own key, so a lost write leaves a gap. The service counts as unavailable while no write is
+//! acknowledged. Another client watches all keys.
 //!
 //! Drills ship to users, so they cannot use the ledger of the test kit.
 

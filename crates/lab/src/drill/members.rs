@@ -1,4 +1,4 @@
-//! Drills in which members, their machines or their connections are gone.
+//! Drills in which members, their machines or their network connections fail.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! `kelson lab drill`: plays a bad day on a new cluster of three members. It runs the commands that
-//! an operator would type, while clients write all the time, and tells in the end whether an
-//! acknowledged write was lost and how long the service was away.
+//! `kelson lab drill`: simulates a failure and its repair on a new cluster of three members. A
+//! drill runs the commands that an operator would type, while clients write continuously. At the
+//! end it reports whether an acknowledged write was lost and how long the service was unavailable.
 //!
 //! | file | part |
 //! |---|---|

@@ -1,5 +1,6 @@
-//! The setting of one drill: a directory with a lab of three members, its load, and the commands that are
-//! run there. Each command is printed before it runs. All processes end with this one.
+//! The environment of one drill: a directory with a lab of three members, the load on that lab, and
+//! the commands that run there. Each command is printed before it runs. All child processes end
+//! when the drill's process ends.
 
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;

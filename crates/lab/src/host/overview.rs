@@ -1,5 +1,5 @@
-//! What the lab knows about its members: their state for the output, the leader, and which members
-//! can serve.
+//! Summarizes the members of the lab: their state for the output, the current leader, and which
+//! members can serve requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Says why a plan does not let a member serve, and what to do. A start and the tools use the same words.
+//! The messages that explain why the plan refuses to start a member, and what the operator can do.
+//! A starting member and the offline tools print the same messages.
 
 use kelson_migration::{TakeoverError, migrated_release};
 use kelson_raft::internals::REPLACE;

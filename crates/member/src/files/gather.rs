@@ -1,5 +1,6 @@
-//! Gathers the facts about a data directory for the plan of a start. It locks the files and reads them, and
-//! changes nothing. What it has opened stays open, so that the step that follows uses what was checked.
+//! Gathers the facts about a data directory from which the start is planned. This module locks and
+//! reads the files, but does not change them. The files stay open, so that the next step uses
+//! exactly the files that were checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;

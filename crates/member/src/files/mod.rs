@@ -1,5 +1,5 @@
-//! The files of a member that does not run: `gather` finds the facts, `open` takes the steps that need no other
-//! member, and `advice` words a refusal.
+//! Works on the files of a member that is not running: `gather` collects the facts, `open` performs
+//! the steps that need no other member, and `advice` formats the message of a refusal.
 
 pub(crate) mod advice;
 pub(crate) mod gather;

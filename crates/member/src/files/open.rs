@@ -1,4 +1,4 @@
-//! Takes the steps of a plan that need only the member's own files, and opens those.
+//! Performs the steps of a start plan that need only the member's own files, and opens those files.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Everything that a start decides from. What could not be found out is `Unknown`, never absent or damaged.
+//! The facts from which the start of a member is planned. A fact that could not be determined is
+//! `Unknown`, and is never reported as absent or damaged.
 
 /// The input of [`plan`](super::plan).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

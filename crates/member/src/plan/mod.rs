@@ -1,12 +1,14 @@
-//! Decides what a start does next, from facts alone. It reads and writes nothing. A start gathers the facts,
-//! takes the step, and gathers them again. The tools for a stopped member ask the same function.
+//! Decides the next step of a starting member from facts alone, without any I/O. The caller gathers
+//! the facts, performs the step, and gathers the facts again. The tools for a stopped member call
+//! the same function.
 //!
-//! Its test goes through all facts, and checks these rules:
-//! - What is unknown ends in a refusal.
+//! The test of this module enumerates all combinations of facts, and checks these rules:
+//! - An unknown fact leads to a refusal to start.
 //! - A member that has lost part of its log neither votes nor repairs its state.
-//! - etcd's files go only after Kelson's were found sound.
-//! - A process that has replaced itself neither founds nor forces a new cluster.
-//! - With `--auto-heal`, silence founds no cluster.
+//! - etcd's files are removed only after Kelson's files were found to be intact.
+//! - A process that has re-executed itself neither bootstraps nor forces a new cluster.
+//! - With `--auto-heal`, a member does not bootstrap a cluster just because its peers do not
+//!   answer.
 
 pub(crate) mod facts;
 #[cfg(test)]

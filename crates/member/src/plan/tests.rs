@@ -1,4 +1,4 @@
-//! Goes through every combination of facts and flags.
+//! Tests the start plan with every combination of facts and flags.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! `--auto-heal`: a member that cannot start because its data are damaged or lost runs a [`Replacement`] over
-//! the peer ports of the other members.
+//! `--auto-heal`: a member that cannot start because its data are damaged or lost runs a
+//! [`Replacement`] over the peer ports of the other members.
 
 use std::error::Error;
 use std::fs::{self, File};

@@ -1,5 +1,5 @@
-//! Asks the members of `--initial-cluster` what they know, for a member that has no data. The plan of the
-//! start decides from the answers. It changes nothing.
+//! Queries the members in `--initial-cluster` about their cluster, on behalf of a member that has
+//! no data. The start plan decides the next step from the responses. This module changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Starts a member: takes the steps of the plan until its files are open, and hands them to consensus.
+//! Starts a member: performs the steps of the start plan until the member's files are open, and
+//! passes the files to the consensus layer.
 
 mod heal;
 pub(crate) mod join;

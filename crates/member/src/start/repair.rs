@@ -1,7 +1,9 @@
-//! Fetches another member's state before consensus starts, because the own one is damaged.
+//! Fetches the state of another member before consensus starts, if this member's own state is
+//! damaged.
 //!
-//! The vote and the log hold all promises that a member has made, and the state is only the result of the log.
-//! So the member keeps its id. Until it has a state, it takes no part in the cluster.
+//! The member keeps its id. This is safe because the vote and the log record everything that the
+//! member has promised in Raft, and the state is only derived from the log. The member does not
+//! take part in the cluster until it has a state again.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Takes the steps of a start until the member's files are open. Each round gathers the facts, asks the plan,
-//! and does what that says. Nothing is decided here.
+//! Runs the startup loop until the member's files are open. Each iteration gathers the facts, gets
+//! the next step from the plan, and performs that step. This module makes no decisions itself.
 
 use std::time::Duration;
 

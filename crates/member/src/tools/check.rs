@@ -1,5 +1,6 @@
-//! `kelson check`: gathers the facts about a stopped member as a start does, and says what the plan of that
-//! start would be. It reports all problems, not only the first one, and repairs nothing.
+//! `kelson check`: gathers the same facts about a stopped member as a starting member does, and
+//! prints the resulting start plan. The command reports all problems, not only the first one, and
+//! repairs nothing.
 
 use std::io;
 use std::path::Path;

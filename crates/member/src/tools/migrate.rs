@@ -1,4 +1,5 @@
-//! `kelson import` and `kelson export --in-place`: the two steps of a migration that need no running member.
+//! `kelson import` and `kelson export --in-place`: the two steps of a migration that need no
+//! running member.
 
 use std::path::Path;
 

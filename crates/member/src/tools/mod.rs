@@ -1,4 +1,5 @@
-//! What the commands do with the files of a member that does not run.
+//! The offline tools: the implementation of the commands that work on the files of a stopped
+//! member.
 
 pub(crate) mod check;
 pub(crate) mod dump;

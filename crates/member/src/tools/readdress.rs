@@ -1,9 +1,10 @@
-//! `kelson readdress`: tells a stopped member where the others can be reached, after all machines of
-//! the cluster got new addresses.
+//! `kelson readdress`: records the new addresses of the other members in the data directory of a
+//! stopped member, after all machines of the cluster have changed their addresses.
 //!
-//! This writes no log entry. The logs of stopped members may end at different places, so an entry
-//! that each of them appended could have the index and term of another one. Instead, each member
-//! keeps the addresses beside its data, and the first leader writes them into the log.
+//! The command writes no log entry. The logs of stopped members may end at different indexes, so an
+//! entry that each member appended on its own could have the same index and term as a different
+//! entry on another member. Instead, each member stores the addresses next to its data, and the
+//! first leader writes them into the log.
 
 use std::collections::BTreeMap;
 use std::path::Path;

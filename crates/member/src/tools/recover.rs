@@ -1,4 +1,5 @@
-//! `kelson recover`: lets one stopped member go on alone after its cluster has lost the quorum.
+//! `kelson recover`: turns one stopped member into a single-member cluster after its cluster has
+//! lost the quorum.
 
 use std::path::Path;
 

@@ -1,8 +1,8 @@
-//! Replaces a member that cannot go on with its files, for `--auto-heal` and `kelson recover --rejoin`. The new
-//! member gets a new id, because it has forgotten the votes of the old one.
+//! Replaces a member whose files are unusable, for `--auto-heal` and `kelson recover --rejoin`. The
+//! new member gets a new id, because it has no record of the old member's votes.
 //!
-//! Each step may be interrupted. The cluster changes first. Then the new directory is built, and one exchange
-//! puts it in the place of the old one, which is kept.
+//! Each step may be interrupted. The membership of the cluster is changed first. Then the new
+//! directory is built and exchanged with the old directory in one step. The old directory is kept.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

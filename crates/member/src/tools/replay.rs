@@ -1,5 +1,5 @@
-//! Reads a stopped member with its whole log applied. No file changes: the last entries may not be committed, so
-//! their effects exist only in memory.
+//! Reads a stopped member with its whole log applied. No file changes: the last entries may not be
+//! committed, so their effects exist only in memory.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! `--skip-damaged`: makes a sound member of what can be read of a damaged one, in another directory. It has
-//! forgotten its votes, so it may only go on alone, or be exported. The damaged files stay as they are.
+//! `--skip-damaged`: builds a consistent member in another directory from the readable parts of a
+//! damaged member. The new member has no record of its votes, so it may only be recovered as a
+//! single-member cluster or be exported. The damaged files stay as they are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

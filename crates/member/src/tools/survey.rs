@@ -1,5 +1,6 @@
-//! What the files of a stopped member tell about its cluster, and which other members run. For
-//! operators who have to decide which member goes on after a loss. Changes nothing.
+//! Reports the cluster information in the files of a stopped member, and which other members are
+//! running. Operators use this to choose the member from which to recover after a loss of quorum.
+//! Nothing is changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

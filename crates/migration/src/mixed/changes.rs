@@ -1,10 +1,11 @@
-//! Prepares a change of members that this member makes as the leader of a mixed cluster. The change is one
-//! entry in etcd's form, so no etcd has to lead or even to answer for it.
+//! Prepares a membership change that this member makes as the leader of a mixed cluster. The change
+//! is a single entry in etcd's format, so no etcd member has to be the leader or even be reachable.
 //!
-//! openraft commits that entry with the new voters, and etcd counts the old ones until it applies it. The
-//! two majorities overlap. But an etcd that does not know the change before to be committed counts still
-//! older voters. So an empty entry goes first: an etcd that has it knows of that commit, and one that lacks
-//! it cannot be elected.
+//! openraft commits that entry with a majority of the new voters, whereas etcd counts the old
+//! voters until it applies the entry. These two majorities overlap. However, an etcd member that
+//! has not learned that the previous change is committed counts an even older set of voters. The
+//! leader therefore appends an empty entry first. An etcd member that has the empty entry has also
+//! learned of that commit, and an etcd member that lacks the empty entry cannot be elected.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Turns commands into entries that members of etcd apply, too: one command per entry.
+//! Encodes commands as log entries that etcd members can also apply, with one command per entry.
 
 use kelson_api::command::command::Op;
 use kelson_api::command::{Batch, Command};

@@ -1,5 +1,6 @@
-//! Calls to a voter that the last change in the log removes. openraft makes none, but in a cluster with
-//! etcd that voter counts until the change is committed.
+//! Sends RPCs to a voter that the last membership change in the log removes. openraft no longer
+//! contacts that voter, but in a cluster with etcd members the voter counts towards the quorum
+//! until the change is committed.
 
 use kelson_raft::internals::{
     Binaries, Peers, READ_CHUNK_BYTES, TypeConfig, Vote, codec, raft_log_id, storage_log_id, wire,

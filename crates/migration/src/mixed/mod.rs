@@ -1,5 +1,5 @@
-//! The policy of a cluster in which members may run etcd: what enters the log (`commands`, `changes`), and whose
-//! consent a leader needs (`rule`).
+//! The rules for a cluster in which members may run etcd: which entries may enter the log
+//! (`commands`, `changes`), and which majorities a leader needs (`rule`).
 
 pub(crate) mod changes;
 pub(crate) mod commands;

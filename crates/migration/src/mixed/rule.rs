@@ -1,18 +1,20 @@
 //! The rule that keeps a cluster of etcd and Kelson members from having two leaders.
 //!
-//! etcd counts a change of voters once it has applied the change, openraft once the change is in the log.
-//! Mixed, the two can be two changes apart, and then their majorities need not overlap: an etcd that has
-//! not learned that a fourth voter is committed wins with two of three, while a Kelson member that has
-//! the fifth in its log wins with the two new ones.
+//! etcd uses a new set of voters once it has applied the membership change, whereas openraft uses
+//! it as soon as the change is in the log. In a mixed cluster, two members can therefore be two
+//! changes apart, and then their majorities need not overlap. For example, an etcd member that has
+//! not learned that a fourth voter is committed wins an election with two of the three original
+//! voters, while a Kelson member that has the fifth voter in its log wins with the two new voters.
 //!
-//! So while its log has a change of etcd's that it has not applied, a member also needs the majority that
-//! an etcd would need, that of the former voters: for its election, and for the first entry of its term,
-//! which commits the change. Until then, openraft does not see the votes and acknowledgments. The member
-//! cannot simply leave the election to an etcd, because its log may be the longest.
+//! So while the log of a member contains an unapplied membership change from etcd, the member also
+//! needs the majority that etcd would need, which is a majority of the former voters. It needs this
+//! majority for its election, and for the first entry of its term, which commits the change. The
+//! votes and acknowledgments are withheld from openraft until that majority is reached. The member
+//! cannot simply leave the election to an etcd member, because its own log may be the longest.
 //!
-//! A voter that the change removes is asked, too, as etcd would ask it. Changes in Kelson's form need no
-//! such rule, because no etcd gets them as entries. A leader needs none for its own change in etcd's form,
-//! see `changes`.
+//! A voter that the change removes is also asked for its vote, as etcd would ask it. Changes in
+//! Kelson's format need no such rule, because no etcd member receives them as entries. A leader
+//! does not need the rule for its own change in etcd's format either; see `changes`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

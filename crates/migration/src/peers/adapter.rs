@@ -1,5 +1,5 @@
-//! The service `Peer` of a member that runs etcd. It runs in this process, and gets the calls that would
-//! go to a Kelson member.
+//! An implementation of the service `Peer` that represents a member that runs etcd. The adapter
+//! runs in this process, and receives the RPCs that would otherwise be sent to a Kelson member.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Asks an etcd that leads to change the members.
+//! Forwards membership changes to a leader that runs etcd.
 
 use std::collections::BTreeMap;
 

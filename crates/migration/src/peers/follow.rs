@@ -1,5 +1,5 @@
-//! Passes the messages of an etcd that leads or campaigns to openraft. No answer leaves before the vote
-//! or the entries that it promises are on disk.
+//! Passes the messages of an etcd leader or candidate to openraft. No response is sent before the
+//! vote or the entries that it acknowledges are on disk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

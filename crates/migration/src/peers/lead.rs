@@ -1,5 +1,6 @@
-//! Serves the proposals and reads of an etcd that takes this member for its leader. The protocol has no
-//! refusal: the client of a request that is dropped here gets a timeout from its etcd.
+//! Serves the proposals and read index requests that an etcd follower sends to this member as its
+//! leader. The protocol has no message for a refusal, so if a request is dropped here, its client
+//! gets a timeout from the etcd member.
 
 use kelson_api::Error;
 use kelson_etcd_files::{CONF_CHANGE, RaftEntry, RequestTranslator};

@@ -1,5 +1,6 @@
-//! The connections to one etcd. A member of etcd opens a stream to each other one, and gets that member's
-//! messages as the endless body of the response. Without such a stream, each message is a POST.
+//! The connections to one etcd member. An etcd member opens a stream to each other member, and
+//! receives that member's messages as the endless body of the HTTP response. Without such a stream,
+//! each message is sent as a POST request.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Finds the members that run etcd, receives their messages, and answers etcd's paths below `/raft`.
+//! Finds the members that run etcd, receives their messages, and answers etcd's paths below
+//! `/raft`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

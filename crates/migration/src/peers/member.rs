@@ -1,4 +1,4 @@
-//! This member, as the translation needs it.
+//! The view of the local member that the translation of etcd's peer protocol needs.
 
 use std::ops::Deref;
 use std::sync::Once;

@@ -1,4 +1,5 @@
-//! A queue with a limit in bytes. An item that is larger than the limit fits into an empty queue.
+//! A queue with a limit in bytes. An item that is larger than the limit is still accepted if the
+//! queue is empty.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Writes the addresses of `kelson readdress` into the log of a mixed cluster, one member after the other.
+//! Writes the addresses of `kelson readdress` into the log of a mixed cluster, one member after the
+//! other.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

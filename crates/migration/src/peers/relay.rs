@@ -1,7 +1,9 @@
-//! Carries messages from one etcd to another after `kelson readdress`, until the log has the new addresses.
+//! Carries messages from one etcd to another after `kelson readdress`, until the log has the new
+//! addresses.
 //!
-//! Before that, two members that run etcd cannot find each other. If their logs are ahead of those of all
-//! Kelson members, only one of them can be elected, and it may need the other for a majority.
+//! Until then, two members that run etcd cannot reach each other. If their logs are ahead of the
+//! logs of all Kelson members, only one of these two can be elected, and it may need the other's
+//! vote for a majority.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! Sends the entries, heartbeats and vote requests of this member to an etcd. openraft wants one answer
-//! for each request. etcd answers by index and may drop messages, so there is one request at a time.
+//! Sends the entries, heartbeats and vote requests of this member to an etcd member. openraft
+//! expects one response for each request. etcd identifies its responses only by log index and may
+//! drop messages, so only one request is in flight at a time.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The service `Side` of a member that runs etcd: leases, hashes and the version, from its peer port.
+//! An implementation of the service `Side` for a member that runs etcd. It serves the requests
+//! about leases, hashes and the version through that member's peer port.
 
 use std::sync::Arc;
 use std::time::Duration;

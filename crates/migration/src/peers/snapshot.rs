@@ -1,4 +1,5 @@
-//! The whole state, to an etcd and from one: a POST with a message, and a database behind it.
+//! Sends snapshots of the whole state to etcd members, and receives snapshots from them. A snapshot
+//! is a POST request whose body is a Raft message followed by the database.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -2,7 +2,8 @@
 //! Only the algorithm that the flag sets is accepted, whatever a token's header says. The keys are
 //! read once, and there is no other state: every member with the key accepts every token.
 //!
-//! The crate jsonwebtoken has no ES512, which etcd accepts: `all_algorithms_sign_and_check` needs it.
+//! The crate jsonwebtoken is not used, because it lacks ES512, which etcd accepts. The test
+//! `all_algorithms_sign_and_check` covers that algorithm.
 
 mod keys;
 

@@ -1,6 +1,6 @@
 //! Compares the names in a certificate with a host, by the rules of Go, and with the address that
-//! another member connects from, by the rules of etcd. The latter runs after the handshake, because
-//! it may query DNS.
+//! another member connects from, by the rules of etcd. The comparison with the address runs after
+//! the handshake, because it may query DNS.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;

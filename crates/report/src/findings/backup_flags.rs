@@ -1,4 +1,4 @@
-//! The findings about members whose flags for backups are not those of their cluster.
+//! The findings about members whose backup flags differ from those of the rest of their cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 

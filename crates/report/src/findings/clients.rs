@@ -1,4 +1,4 @@
-//! The findings about what clients do.
+//! The findings about the behavior of clients.
 
 use std::collections::BTreeSet;
 

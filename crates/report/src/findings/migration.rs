@@ -1,4 +1,4 @@
-//! Where a migration from etcd stands, and whether it can be rolled back.
+//! The findings about the progress of a migration from etcd, and whether it can be rolled back.
 
 use kelson_backup::UtcTime;
 

@@ -1,4 +1,5 @@
-//! Names the problems in a report, each with its evidence and its fix. docs/reference/DIAGNOSTICS.md lists them.
+//! Derives the findings from a report. A finding is a problem together with its evidence and its
+//! fix. docs/reference/DIAGNOSTICS.md lists all findings.
 
 mod backup_flags;
 mod clients;

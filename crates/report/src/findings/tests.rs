@@ -1,4 +1,4 @@
-//! Each finding on a report that is made up for it.
+//! Tests each finding with a synthetic report that triggers it.
 
 use super::*;
 use crate::model::{Backups, Cut, Event, Member, Prefix, Requests, Sample};

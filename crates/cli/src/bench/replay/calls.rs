@@ -1,4 +1,4 @@
-//! The calls of a replay, with the retries and logins of etcd's Go client.
+//! The RPCs of a replay, with the same retries and logins as etcd's Go client.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The connection of one apiserver for one kind. A task owns the socket, and all requests of a round
-//! leave in one write.
+//! The connection that one simulated apiserver uses for one resource kind. A task owns the socket,
+//! and sends all pending requests in a single write.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -1,7 +1,9 @@
-//! `kelson bench kube --nodes N`: plays what three apiservers of such a cluster ask of their store.
+//! `kelson bench kube --nodes N`: simulates the requests that the three apiservers of a Kubernetes
+//! cluster with N nodes send to their store.
 //!
-//! `model` has the sizes and rates, and `values` the objects. `schedule` starts the `writes` and the
-//! `reads`, which share a `state` and make their `calls` on a `channel`. `timeline` draws the result.
+//! `model` defines the sizes and rates, and `values` generates the objects. `schedule` starts the
+//! `writes` and the `reads`, which share a `state` and make their `calls` on a `channel`.
+//! `timeline` draws the result.
 
 mod calls;
 mod channel;

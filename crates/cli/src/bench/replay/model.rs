@@ -1,4 +1,5 @@
-//! What a cluster of some number of nodes stores, and how often it writes.
+//! A model of the objects that a Kubernetes cluster with a given number of nodes stores, and of its
+//! write rates.
 
 use super::values::{self, SIBLINGS, Shape, Values, mix};
 

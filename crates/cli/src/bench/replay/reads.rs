@@ -1,5 +1,5 @@
-//! The reads of a replay: lists, watches, and the reads of the revision. Their order and completeness
-//! are checked.
+//! The reads of a replay: lists, watches, and reads of the current revision. The results are
+//! checked for order and completeness.
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::watch_request::RequestUnion;

@@ -1,4 +1,5 @@
-//! When a replay does what. The times are fixed beforehand, whatever the store answers.
+//! The schedule of the operations in a replay. The start times are fixed in advance, and do not
+//! depend on the responses of the store.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! What all tasks of a replay share: the model, the connections, what was written, and the result so far.
+//! The state that all tasks of a replay share: the model, the connections, the record of written
+//! objects, and the results so far.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Latency over the time of a replay, with its lists and compactions.
+//! Draws the latency over the duration of a replay, and marks the lists and compactions.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
-//! Objects that compress as those of Kubernetes do. Each is made of fragments of text: some are the same in
-//! all objects of a kind, some in its siblings, and a few change with each update. A value depends
-//! only on its kind, number and version, so a reader can check it.
+//! Generates values that compress about as well as Kubernetes objects. Each value consists of text
+//! fragments: some are the same in all objects of a kind, some are shared among sibling objects,
+//! and a few change with each update. A value depends only on its kind, number and version, so a
+//! reader can verify it.
 
 /// Length of a fragment. Unit: bytes.
 const FRAGMENT: usize = 32;

@@ -1,4 +1,5 @@
-//! The writes of a replay: the objects at the beginning, and each change as an apiserver sends it.
+//! The writes of a replay: the initial objects, and each later change in the form in which an
+//! apiserver sends it.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};

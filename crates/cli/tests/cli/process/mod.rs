@@ -1,4 +1,4 @@
-//! The built binary, as a command and as a member.
+//! Helpers that run the built binary, either as a command or as a member.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Every flag in every syntax, with its default and its older names.
+//! Tests every flag in every syntax, with its default and its older names.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

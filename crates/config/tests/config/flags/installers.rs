@@ -1,4 +1,4 @@
-//! Complete settings as the tools around etcd write them, and config files.
+//! Tests the complete settings that installers of etcd generate, and config files.
 
 use std::time::Duration;
 

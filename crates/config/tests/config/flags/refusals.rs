@@ -1,4 +1,4 @@
-//! Settings that are refused, with the exit code and the message of each.
+//! Tests the settings that are refused, with the exit code and the message of each.
 
 use super::{failure, message};
 

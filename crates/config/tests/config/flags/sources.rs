@@ -1,5 +1,5 @@
-//! Values as people and tools type them, and errors that say which setting is wrong and whether a
-//! flag, a variable or a file has set it.
+//! Tests values in the forms that people and tools write, and that each error names the wrong
+//! setting and whether a flag, a variable or a file has set it.
 
 use kelson_config::{ConfigError, LoadedConfig, Notice, usage_hint};
 

@@ -1,5 +1,5 @@
-//! The format in which a leading etcd streams its entries. A message that continues the one before has
-//! only the entries and the commit index.
+//! The compact format in which an etcd leader streams its entries. A message that directly
+//! continues the previous message contains only the entries and the commit index.
 
 use bytes::{Buf, BytesMut};
 use kelson_etcd_files::RaftEntry;

@@ -1,4 +1,5 @@
-//! The messages of etcd's Raft library, and their frames on a stream. The simulation uses them, too.
+//! The messages of etcd's Raft library, and their frames on a stream. The simulation uses them,
+//! too.
 #![allow(missing_docs, reason = "kinds and fields have the names of the library")]
 
 mod compact;
