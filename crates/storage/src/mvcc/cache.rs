@@ -62,7 +62,7 @@ impl RowCache {
             return;
         }
         let mut halves = self.halves.lock();
-        let forgotten = (halves.recent_bytes + cost > self.half_max).then(|| halves.shift());
+        let forgotten = (halves.recent_bytes + cost > self.half_max).then(|| halves.rotate());
         if halves.recent.insert(at, row.clone()).is_none() {
             halves.recent_bytes += cost;
         }
@@ -91,7 +91,7 @@ impl RowCache {
     pub(crate) fn age(&self) {
         let mut halves = self.halves.lock();
         halves.offered = Vec::new();
-        let forgotten = halves.shift();
+        let forgotten = halves.rotate();
         drop(halves);
         drop(forgotten);
     }
@@ -99,7 +99,7 @@ impl RowCache {
 
 impl Halves {
     /// Makes the recent half the older half, and returns the evicted half.
-    fn shift(&mut self) -> Half {
+    fn rotate(&mut self) -> Half {
         self.recent_bytes = 0;
         std::mem::replace(&mut self.older, std::mem::take(&mut self.recent))
     }

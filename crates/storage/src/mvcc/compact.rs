@@ -109,7 +109,7 @@ fn compact(state: &State, revision: i64, epoch: u64, throttle: CompactionThrottl
                 return false;
             }
             let step = Instant::now();
-            if !index.compact_lone_deletions(revision, STEP, &mut removed_rows) {
+            if !index.compact_orphan_tombstones(revision, STEP, &mut removed_rows) {
                 after = index.compact(revision, after.as_deref(), STEP, &mut removed_rows);
                 is_last = after.is_none();
             }

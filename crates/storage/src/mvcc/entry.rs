@@ -167,7 +167,7 @@ impl IndexEntry {
     }
 
     /// The part of [`Self::memory`] that cannot be freed by evicting the value. Unit: bytes.
-    pub(super) fn lasting_memory(&self) -> i64 {
+    pub(super) fn resident_memory(&self) -> i64 {
         put_memory(self.key(), self.row_size() as usize)
     }
 

@@ -26,7 +26,7 @@ const OLD_REVISION_BYTES: i64 = 24;
 const HISTORY_BYTES: i64 = 24;
 /// Memory of a tombstone whose key has been removed from the index, including its share of the
 /// unused capacity of its list. Unit: bytes.
-const LONE_DELETION_BYTES: i64 = 16;
+const ORPHAN_TOMBSTONE_BYTES: i64 = 16;
 /// Number of entries that are sampled to estimate the age distribution of the loaded values.
 const SAMPLES: usize = 4096;
 
@@ -108,7 +108,7 @@ pub(crate) struct Index {
     /// grouped by revision. etcd keeps the tombstones at the compaction revision until the next
     /// compaction. Their keys are nevertheless removed from the index at once to free the memory,
     /// because under a NOSPACE alarm there may be no later revision to compact.
-    lone_deletions: BTreeMap<i64, Vec<(u32, u32)>>,
+    orphan_tombstones: BTreeMap<i64, Vec<(u32, u32)>>,
     scratch: Vec<u8>,
     in_use: i64,
     memory: i64,
@@ -165,7 +165,7 @@ impl Index {
     /// Whether the index entries contain all changes at this revision and later. If not, some of
     /// the tombstones can only be read from disk.
     pub(super) fn has_changes_from(&self, revision: i64) -> bool {
-        self.lone_deletions.last_key_value().is_none_or(|(last, _)| *last < revision)
+        self.orphan_tombstones.last_key_value().is_none_or(|(last, _)| *last < revision)
     }
 
     /// Returns the entry of a key, if any, and the position that `record_at` needs to record the
@@ -194,7 +194,7 @@ impl Index {
         self.in_use += cost(row_size);
         let position = match lookup {
             Ok(position) => position,
-            Err(_) if !entry.is_live() => return self.add_lone_deletion(&entry),
+            Err(_) if !entry.is_live() => return self.add_orphan_tombstone(&entry),
             Err(position) => {
                 let unloaded = entry.unloaded_bytes();
                 self.memory += entry_memory(row_size as usize) - unloaded;
@@ -216,7 +216,7 @@ impl Index {
         };
         self.usage.record(key, row_size, entry.is_live(), previous.is_live().then(|| old.size()));
         self.costs.add_live(key, i64::from(entry.is_live()) - i64::from(previous.is_live()));
-        self.costs.memory += entry.lasting_memory() - previous.lasting_memory();
+        self.costs.memory += entry.resident_memory() - previous.resident_memory();
         self.memory += entry.memory() - previous.memory();
         self.unloaded += entry.unloaded_bytes() - previous.unloaded_bytes();
         if entry.row_as_history().is_none() {
@@ -241,10 +241,10 @@ impl Index {
         self.entries.replace(position, entry);
     }
 
-    fn add_lone_deletion(&mut self, entry: &IndexEntry) {
-        self.lone_deletions.entry(entry.main()).or_default().push((entry.sub(), entry.size()));
-        self.memory += LONE_DELETION_BYTES;
-        self.costs.memory += LONE_DELETION_BYTES;
+    fn add_orphan_tombstone(&mut self, entry: &IndexEntry) {
+        self.orphan_tombstones.entry(entry.main()).or_default().push((entry.sub(), entry.size()));
+        self.memory += ORPHAN_TOMBSTONE_BYTES;
+        self.costs.memory += ORPHAN_TOMBSTONE_BYTES;
     }
 
     /// Number of live keys in a span at the newest recorded revision. Does not visit all of them.
@@ -380,7 +380,7 @@ impl Index {
     /// Replaces the entry of `key` by the result of `change`, provided that `at` is still the
     /// newest revision of the key. The new entry must describe the same revision. The entry stays
     /// as it is if `change` returns `None`.
-    pub(crate) fn reshape(
+    pub(crate) fn update_newest(
         &mut self,
         at: RevisionKey,
         key: &[u8],
@@ -402,20 +402,20 @@ impl Index {
 
     /// Removes up to `rows` of the tombstones below `compacted` whose keys are no longer in the
     /// index. Returns false if there were none.
-    pub(crate) fn compact_lone_deletions(
+    pub(crate) fn compact_orphan_tombstones(
         &mut self,
         compacted: i64,
         rows: usize,
         removed_rows: &mut RemovedRows,
     ) -> bool {
-        let first = self.lone_deletions.first_entry().filter(|first| *first.key() < compacted);
+        let first = self.orphan_tombstones.first_entry().filter(|first| *first.key() < compacted);
         let Some(mut first) = first else { return false };
         let main = *first.key();
         let kept = first.get().len().saturating_sub(rows);
         for (sub, size) in first.get_mut().drain(kept..) {
             self.in_use -= cost(size);
-            self.memory -= LONE_DELETION_BYTES;
-            self.costs.memory -= LONE_DELETION_BYTES;
+            self.memory -= ORPHAN_TOMBSTONE_BYTES;
+            self.costs.memory -= ORPHAN_TOMBSTONE_BYTES;
             removed_rows.push((RevisionKey { main, sub: sub.into() }, true));
         }
         if kept == 0 {
@@ -465,7 +465,9 @@ impl Index {
         let next = last.filter(|_| visited == keys).map(|entry| entry.key().into());
         for entry in without_history {
             self.histories.release(entry.slot());
-            self.reshape(entry.at(), entry.key(), |it| Some(it.clone().with_slot(NO_HISTORY)));
+            self.update_newest(entry.at(), entry.key(), |it| {
+                Some(it.clone().with_slot(NO_HISTORY))
+            });
         }
         for entry in deleted {
             self.remove_key(&entry, compacted, removed_rows);
@@ -478,12 +480,12 @@ impl Index {
     fn remove_key(&mut self, entry: &IndexEntry, compacted: i64, removed_rows: &mut RemovedRows) {
         let key = entry.key();
         self.entries.remove(key).expect("found in this walk, under the same lock");
-        self.costs.memory -= entry.lasting_memory();
+        self.costs.memory -= entry.resident_memory();
         self.memory -= entry.memory();
         for row in OldRevision::in_row_of(entry).into_iter().chain([OldRevision::of(entry)]) {
             self.usage.forget(key, 1, row.size().into());
             if row.at() == entry.at() && row.main == compacted {
-                self.add_lone_deletion(entry);
+                self.add_orphan_tombstone(entry);
             } else {
                 self.in_use -= cost(row.size());
                 removed_rows.push((row.at(), row.is_tombstone()));

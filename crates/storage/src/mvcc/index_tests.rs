@@ -141,8 +141,8 @@ fn compaction_keeps_what_reads_need() {
     let b = index.get(b"b").expect("b exists");
     assert_eq!(index.visible(b, 7), Visible::Absent);
     removed_rows.clear();
-    assert!(!index.compact_lone_deletions(7, 10, &mut removed_rows));
-    assert!(index.compact_lone_deletions(8, 10, &mut removed_rows));
+    assert!(!index.compact_orphan_tombstones(7, 10, &mut removed_rows));
+    assert!(index.compact_orphan_tombstones(8, 10, &mut removed_rows));
     assert!(index.compact(8, None, 1, &mut removed_rows).is_some());
     assert_eq!(index.compact(8, Some(b"a"), 10, &mut removed_rows), None);
     let mains: Vec<_> = removed_rows.iter().map(|(at, _)| at.main).collect();

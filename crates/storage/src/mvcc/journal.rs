@@ -102,12 +102,12 @@ impl TableChange {
     }
 
     fn cost(&self) -> usize {
-        size_of::<Noted>() + self.encoded_len()
+        size_of::<JournalRecord>() + self.encoded_len()
     }
 }
 
 /// A change, and the digest of the leases, users and roles after the command that made the change.
-pub(super) type Noted = (TableChange, u64);
+pub(super) type JournalRecord = (TableChange, u64);
 
 /// All changes of leases, users and roles between the positions `start` and `end`.
 #[derive(Default)]
@@ -117,7 +117,7 @@ pub(crate) struct Journal {
     pub(super) end: Position,
     /// The position after each of the recent log entries that precede `end`, in ascending order.
     earlier_ends: VecDeque<Position>,
-    changes: VecDeque<Noted>,
+    changes: VecDeque<JournalRecord>,
     bytes: usize,
     pub(super) limit: usize,
 }
@@ -130,7 +130,7 @@ impl Journal {
     }
 
     /// Adds the changes of one log entry.
-    pub(super) fn add(&mut self, changes: Vec<Noted>, end: Position) {
+    pub(super) fn add(&mut self, changes: Vec<JournalRecord>, end: Position) {
         if self.earlier_ends.len() == ENTRIES_KEPT {
             self.earlier_ends.pop_front();
         }

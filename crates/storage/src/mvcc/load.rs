@@ -175,9 +175,9 @@ pub(crate) struct LoadedState {
 impl LoadedState {
     /// Records in `memory` whether some values were skipped or evicted during the load. This must
     /// be called before readers can see the index.
-    pub(super) fn announce_to(&self, memory: &MemoryLimit) {
+    pub(super) fn report_unloaded_values(&self, memory: &MemoryLimit) {
         if self.has_skipped {
-            memory.ask_for_scrub();
+            memory.request_scrub();
         }
         if self.is_exceeded {
             memory.set_exceeded();

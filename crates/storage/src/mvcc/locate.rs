@@ -41,7 +41,7 @@ fn is_small(state: &State) -> bool {
 impl Locator {
     /// Processes the next batch of rows. Returns true if more rows may be waiting.
     pub(super) fn step(&mut self, state: &State) -> bool {
-        let persister = self.follow(state);
+        let persister = self.current_persister(state);
         if is_small(state) {
             return false;
         }
@@ -49,7 +49,7 @@ impl Locator {
         let end = RevisionKey { main: until + 1, sub: 0 };
         let mut has_more = false;
         if let Some(&from) = self.moved.first() {
-            let passed = self.pass(state, &persister, from..self.next);
+            let passed = self.locate_rows(state, &persister, from..self.next);
             self.moved = self.moved.split_off(&passed);
             has_more = passed > from;
         }
@@ -57,7 +57,7 @@ impl Locator {
             self.next = self.next.max(end);
         } else if self.next < end {
             let from = self.next;
-            self.next = self.pass(state, &persister, from..end);
+            self.next = self.locate_rows(state, &persister, from..end);
             has_more |= from < self.next && self.next < end;
         }
         has_more
@@ -65,7 +65,7 @@ impl Locator {
 
     /// Stores the addresses of up to `STEP_ROWS` rows at the start of `rows` in the index. Returns
     /// the revision key at which to continue.
-    fn pass(
+    fn locate_rows(
         &mut self,
         state: &State,
         persister: &Arc<Persister>,
@@ -81,7 +81,7 @@ impl Locator {
         for (row, address) in found.into_iter().filter(|(row, _)| row.key < rows.end) {
             let Some(address) = address else { continue };
 
-            index.reshape(row.key, row::leading_key(&row.kv), |entry| {
+            index.update_newest(row.key, row::leading_key(&row.kv), |entry| {
                 if entry.is_only_on_disk() && !state.memory.keeps_addresses() {
                     state.memory.set_exceeded();
                     return None;
@@ -95,7 +95,7 @@ impl Locator {
 
     /// Returns the current persister, and notes which values have moved. The scan restarts from the
     /// first row if the state was replaced or all values have moved to other files.
-    fn follow(&mut self, state: &State) -> Arc<Persister> {
+    fn current_persister(&mut self, state: &State) -> Arc<Persister> {
         let persister = state.persister();
         let is_same = Weak::ptr_eq(&self.persister, &Arc::downgrade(&persister));
         match persister.take_moves() {

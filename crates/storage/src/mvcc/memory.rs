@@ -31,14 +31,14 @@ pub(crate) struct MemoryLimit {
     /// True once a value has been evicted because of the memory limit.
     is_exceeded: AtomicBool,
     /// The newest revision for which the feed may lack the previous value of a changed key.
-    lacking_revision: AtomicI64,
+    missing_prev_revision: AtomicI64,
     /// True if a state was loaded without reading all values, and the scrubber has not begun to
     /// verify them.
-    wants_scrub: AtomicBool,
-    /// `taken` is the used part of `keys_max`, and `beside_index` is the part of `taken` that is
+    is_scrub_requested: AtomicBool,
+    /// `taken` is the used part of `keys_max`, and `outside_index` is the part of `taken` that is
     /// used outside the index. Unit: bytes.
     taken: AtomicI64,
-    beside_index: AtomicI64,
+    outside_index: AtomicI64,
     /// The disk space that deleting all keys would need. See `KeyCosts`.
     deletion_disk: AtomicI64,
     is_stopping: Mutex<bool>,
@@ -53,10 +53,10 @@ impl MemoryLimit {
             cache: RowCache::new(usize::try_from(max / CACHE_PART).unwrap_or(0)),
             is_partial: AtomicBool::new(false),
             is_exceeded: AtomicBool::new(false),
-            lacking_revision: AtomicI64::new(0),
-            wants_scrub: AtomicBool::new(false),
+            missing_prev_revision: AtomicI64::new(0),
+            is_scrub_requested: AtomicBool::new(false),
             taken: AtomicI64::new(0),
-            beside_index: AtomicI64::new(0),
+            outside_index: AtomicI64::new(0),
             deletion_disk: AtomicI64::new(0),
             is_stopping: Mutex::new(false),
             stop: Condvar::new(),
@@ -81,24 +81,24 @@ impl MemoryLimit {
         self.is_exceeded.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn note_lacking(&self, revision: i64) {
-        self.lacking_revision.store(revision, Ordering::Relaxed);
+    pub(super) fn record_missing_prev_value(&self, revision: i64) {
+        self.missing_prev_revision.store(revision, Ordering::Relaxed);
     }
 
     /// Whether the feed may lack a value that was replaced after this revision.
     pub(super) fn feed_lacks_values_of(&self, revision: i64) -> bool {
-        revision < self.lacking_revision.load(Ordering::Relaxed)
+        revision < self.missing_prev_revision.load(Ordering::Relaxed)
     }
 
     /// Requests a background verification of the values, after a state was loaded without reading
     /// all of them.
-    pub(super) fn ask_for_scrub(&self) {
+    pub(super) fn request_scrub(&self) {
         self.set_partial();
-        self.wants_scrub.store(true, Ordering::Release);
+        self.is_scrub_requested.store(true, Ordering::Release);
     }
 
-    pub(super) fn take_scrub(&self) -> bool {
-        self.wants_scrub.swap(false, Ordering::AcqRel)
+    pub(super) fn take_scrub_request(&self) -> bool {
+        self.is_scrub_requested.swap(false, Ordering::AcqRel)
     }
 
     /// Updates the current usage from the costs of the keys and from `others`, which is the memory
@@ -106,7 +106,7 @@ impl MemoryLimit {
     pub(super) fn set_costs(&self, keys: KeyCosts, others: i64) {
         debug_assert!(keys.memory >= 0 && others >= 0, "{keys:?}");
         self.taken.store(keys.memory + others, Ordering::Relaxed);
-        self.beside_index.store(others, Ordering::Relaxed);
+        self.outside_index.store(others, Ordering::Relaxed);
         self.deletion_disk.store(keys.deletion_disk, Ordering::Relaxed);
     }
 
@@ -126,7 +126,7 @@ impl MemoryLimit {
 
     /// Returns the memory limit of the index, above which values are evicted. Unit: bytes.
     pub(crate) fn index_max(&self) -> i64 {
-        self.max.min(self.keys_max - self.beside_index.load(Ordering::Relaxed)).max(0)
+        self.max.min(self.keys_max - self.outside_index.load(Ordering::Relaxed)).max(0)
     }
 
     pub(super) fn keeps_addresses(&self) -> bool {

@@ -24,7 +24,7 @@ pub(super) struct Scrubber {
 impl Scrubber {
     /// Verifies the next batch of rows. Returns true if more rows may remain.
     pub(super) fn step(&mut self, state: &State) -> bool {
-        if state.memory.take_scrub() {
+        if state.memory.take_scrub_request() {
             // While the index lock is held, the persister belongs to the state that requested the
             // scrub.
             let _index = state.index.read();

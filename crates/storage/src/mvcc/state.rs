@@ -118,7 +118,7 @@ impl State {
     }
 
     /// Recomputes the memory and disk costs that the admission check for writes reads.
-    pub(super) fn count_costs(&self) {
+    pub(super) fn update_costs(&self) {
         let index = self.index.read();
         if !self.is_loading() {
             let others = self.leases.read().memory + self.persister.read().leaves_memory();

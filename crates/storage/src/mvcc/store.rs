@@ -17,7 +17,7 @@ use super::auth::tokens::Tokens;
 use super::compact::{self, CompactionThrottle};
 use super::feed::Feed;
 use super::index::Index;
-use super::journal::{Noted, TableChange};
+use super::journal::{JournalRecord, TableChange};
 use super::lease::Leases;
 use super::load::LoadedState;
 use super::memory::MemoryLimit;
@@ -48,7 +48,7 @@ const SCAN_BYTES: usize = 1 << 20;
 enum Unloading {
     Thread(JoinHandle<()>),
     /// In a simulation there is no background thread, and the store evicts values after each entry.
-    Here(Unloader),
+    Inline(Unloader),
     Stopped,
 }
 
@@ -111,7 +111,7 @@ impl Store {
         let mut outcomes = Vec::with_capacity(commands.len());
         // The time is only for metrics: no reply and no row depends on it.
         let mut start = Instant::now();
-        let mut noted = Vec::new();
+        let mut records = Vec::new();
         for command in commands {
             let known = delta.meta.len();
             let before = self.state.current();
@@ -123,12 +123,12 @@ impl Store {
                 let at = Position { revision: outcome.revision, entry };
                 let digest = self.state.tables_digest();
                 let changes = delta.meta[known..].iter().filter_map(|it| TableChange::of(it, at));
-                noted.extend(changes.map(|change| (change, digest)));
+                records.extend(changes.map(|change| (change, digest)));
             }
             start = self.state.times.apply.add(command, outcome.result.as_ref().ok(), start);
             outcomes.push(outcome);
         }
-        self.finish(delta, noted)?;
+        self.finish(delta, records)?;
         Ok(outcomes)
     }
 
@@ -225,7 +225,7 @@ impl Store {
         Ok(hasher.finish(last))
     }
 
-    fn finish(&mut self, mut delta: Delta, noted: Vec<Noted>) -> Result<(), Fatal> {
+    fn finish(&mut self, mut delta: Delta, records: Vec<JournalRecord>) -> Result<(), Fatal> {
         let id = delta.id;
         // Watchers are woken before the delta is pushed to the persister, because the push may
         // block.
@@ -235,17 +235,17 @@ impl Store {
         failpoint::hit("beforeWritebackBuf");
         self.state.persister().push_up_to(delta, self.state.current())?;
         self.state.feed.hand_over(self.state.current());
-        self.state.count_costs();
+        self.state.update_costs();
         failpoint::hit("afterWritebackBuf");
         let end = Position { revision: self.state.current(), entry: id.index };
-        self.state.journal.lock().add(noted, end);
+        self.state.journal.lock().add(records, end);
         *self.state.applied.write() = id;
         self.state.chains.write().push(id.index, chain);
         if self.scratch.capacity() > SCRATCH_MAX {
             self.scratch = Vec::new();
         }
         self.state.wait_until_idle();
-        if let Unloading::Here(unloader) = &mut self.unloading {
+        if let Unloading::Inline(unloader) = &mut self.unloading {
             unloader.work(&self.state);
         }
         Ok(())
@@ -292,7 +292,7 @@ impl Store {
             // The parts are swapped under the index lock, so a reader that holds that lock sees all
             // parts of the same state.
             let mut index = state.index.write();
-            loaded.announce_to(&state.memory);
+            loaded.report_unloaded_values(&state.memory);
             std::mem::swap(&mut *index, &mut loaded.index);
             std::mem::swap(&mut *state.leases.write(), &mut loaded.leases);
             std::mem::swap(&mut *state.cluster.write(), &mut loaded.cluster);
@@ -317,7 +317,7 @@ impl Store {
             old
         };
         drop(loading);
-        state.count_costs();
+        state.update_costs();
         state.restart_journal();
         state.announce_lease_change();
         self.free_in_background(move || drop((old, loaded)))?;
@@ -402,7 +402,7 @@ pub(crate) fn assemble(
     options: &Options,
 ) -> Result<(Store, Reader), Fatal> {
     let memory = MemoryLimit::new(options.index_bytes(), options.keys_bytes);
-    loaded.announce_to(&memory);
+    loaded.report_unloaded_values(&memory);
     let state = Arc::new(State {
         loading: Default::default(),
         is_loading: false.into(),
@@ -425,7 +425,7 @@ pub(crate) fn assemble(
         storage,
     });
     state.restart_journal();
-    state.count_costs();
+    state.update_costs();
     let throttle = CompactionThrottle {
         batch_limit: options.compaction_batch_limit,
         sleep: options.compaction_sleep,
@@ -437,7 +437,7 @@ pub(crate) fn assemble(
         .map_err(|error| Fatal(format!("cannot start the compaction thread: {error}")))?;
     let unloader = Unloader::default();
     let unloading = if state.storage.persist.synchronous {
-        Unloading::Here(unloader)
+        Unloading::Inline(unloader)
     } else {
         let shared = state.clone();
         let thread = std::thread::Builder::new().name("unloader".into());

@@ -47,8 +47,8 @@ impl Unloader {
 
     /// Runs the background loop until the store shuts down.
     pub(crate) fn run(mut self, state: &State) {
-        let mut looked = Instant::now();
-        let mut aged = Instant::now();
+        let mut last_check = Instant::now();
+        let mut last_aging = Instant::now();
         let mut applied = None;
         loop {
             let start = Instant::now();
@@ -65,13 +65,13 @@ impl Unloader {
             if !state.memory.pause(pause) {
                 return;
             }
-            if looked.elapsed() >= CHECK_EVERY {
+            if last_check.elapsed() >= CHECK_EVERY {
                 self.unload(state);
-                looked = Instant::now();
+                last_check = Instant::now();
             }
-            if aged.elapsed() >= CACHE_AGE {
+            if last_aging.elapsed() >= CACHE_AGE {
                 state.memory.cache.age();
-                aged = Instant::now();
+                last_aging = Instant::now();
             }
         }
     }
@@ -85,7 +85,7 @@ impl Unloader {
     /// Frees memory if keys and values need too much.
     fn unload(&mut self, state: &State) {
         // The costs are recomputed here because compactions change them too, not only writes.
-        state.count_costs();
+        state.update_costs();
         let max = state.memory.index_max();
         let memory = state.index.read().memory();
         if memory <= max {

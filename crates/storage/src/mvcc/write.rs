@@ -117,7 +117,7 @@ impl<'a> CommandWriter<'a> {
         }
         count(&self.state.counters.events, self.changes.cast_unsigned());
         if self.changes >= self.events_max() {
-            self.pass_on(self.revision())?;
+            self.flush_rows(self.revision())?;
         }
         Ok(self.state.feed.publish())
     }
@@ -293,7 +293,7 @@ impl<'a> CommandWriter<'a> {
             let lacks_value = !entry.is_loaded() && whole.is_none();
             if !lacks_value || !needs_value {
                 if lacks_value {
-                    state.memory.note_lacking(self.revision_before + 1);
+                    state.memory.record_missing_prev_value(self.revision_before + 1);
                 }
                 let kv = whole.or_else(|| Some(entry.key_value()));
                 return Ok((index, lookup, Previous { kv, lacks_value, is_changed_again }));
@@ -311,13 +311,13 @@ impl<'a> CommandWriter<'a> {
         self.changes += 1;
         let overflows = self.changes == self.events_max();
         if overflows || self.delta.rows.len() >= PART_ROWS || self.delta.bytes >= PART_BYTES {
-            self.pass_on(self.revision_before)?;
+            self.flush_rows(self.revision_before)?;
             // This lets the feed drop the earlier revisions of the current log entry. Otherwise it
             // would have to keep all of them, for example when one entry revokes many leases.
             self.state.feed.hand_over(self.revision_before);
         }
         if overflows {
-            self.state.memory.note_lacking(self.revision_before + 1);
+            self.state.memory.record_missing_prev_value(self.revision_before + 1);
             self.state.feed.overflow();
         }
         Ok(())
@@ -325,7 +325,7 @@ impl<'a> CommandWriter<'a> {
 
     /// Passes the rows that have been collected so far to the persister, which then has all rows up
     /// to revision `complete`.
-    fn pass_on(&mut self, complete: i64) -> Result<(), Fatal> {
+    fn flush_rows(&mut self, complete: i64) -> Result<(), Fatal> {
         let rows = std::mem::take(&mut self.delta.rows);
         let bytes = std::mem::take(&mut self.delta.bytes);
         self.delta.earlier_rows += rows.len();

@@ -243,16 +243,16 @@ impl Auth {
         }
         self.roles.remove(name).ok_or(Error::RoleNotFound)?;
         let mut changes = vec![MetaChange::RoleRemove(name.to_owned())];
-        let mut losers = Vec::new();
+        let mut affected_users = Vec::new();
         for (user_name, user) in &mut self.users {
             let before = user.roles.len();
             user.roles.retain(|role| role != name);
             if user.roles.len() != before {
-                losers.push(user_name.clone());
+                affected_users.push(user_name.clone());
                 changes.push(MetaChange::UserPut(user.clone()));
             }
         }
-        losers.iter().for_each(|loser| self.refresh(loser));
+        affected_users.iter().for_each(|user| self.refresh(user));
         self.commit(delta, changes);
         Ok(())
     }
