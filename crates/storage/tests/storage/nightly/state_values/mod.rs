@@ -95,8 +95,7 @@ fn values_of_all_sizes_come_back_whatever_happens_to_their_files() {
         });
         let mut model = BTreeMap::new();
         for step in 0..400 {
-            // Some keys are so long that their rows cannot be stored as a pointer into a value
-            // file.
+            // Some keys are too long to stay in a pointer, so their whole rows go to a value file.
             let name = key(random.usize(..40)).repeat(*random.choice(&[1, 1, 1, 75, 300]).unwrap());
             let len = match random.usize(..100) {
                 0 => 1 << 20,
