@@ -372,6 +372,9 @@ pub struct DescribeReply {
     /// It has nothing from any leader.
     #[prost(bool, tag = "30")]
     pub is_empty: bool,
+    /// The member can apply a `RaiseRevision`.
+    #[prost(bool, tag = "31")]
+    pub applies_raises: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KnownIdentity {

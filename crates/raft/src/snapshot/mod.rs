@@ -33,7 +33,7 @@ pub(crate) use catch_up::catch_up;
 pub(crate) use outgoing::header;
 pub use receive::install;
 pub(crate) use receive::receive;
-pub(crate) use send::send;
+pub(crate) use send::{send, send_instead_of_raise};
 
 /// Maximum number of snapshots sent at a time. They compete with clients for disk and network.
 const CONCURRENT_SENDS: usize = 2;

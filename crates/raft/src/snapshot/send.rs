@@ -1,13 +1,14 @@
 //! The leader's part of a transfer: it keeps the log, and chooses who sends the state.
 
 use kelson_api::peer::{SnapshotHeader, SnapshotPart, snapshot_part::Part};
+use openraft::raft::AppendEntriesRequest;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::outgoing::{Outgoing, describe};
 use super::{CountedTransfer, Transfers, donor};
 use crate::core::names::member_name;
-use crate::core::types::Vote;
+use crate::core::types::{TypeConfig, Vote};
 use crate::core::wire;
 use crate::peers::Peers;
 use crate::peers::link::{Direction, Link};
@@ -56,4 +57,25 @@ pub(crate) async fn send(
         "sent merged snapshot"
     );
     Ok(theirs)
+}
+
+/// Sends the state to a member that would otherwise get a raise of the revision in the stream that begins with `first`,
+/// and that cannot apply the raise. Kelson 0.4.0 skips that command, so its revisions would differ from then on. The
+/// adapter of a member that runs etcd makes the same decision itself.
+pub(crate) async fn send_instead_of_raise(
+    transfers: &Transfers,
+    peers: &Peers,
+    link: &Link,
+    first: &AppendEntriesRequest<TypeConfig>,
+) -> Result<(), Status> {
+    let previous = first.prev_log_id.map_or(0, |id| id.index + 1);
+    let raise = transfers.reader.raised().map_or(0, |raised| raised.index);
+    if raise <= previous || link.is_etcd() {
+        return Ok(());
+    }
+    let member = describe(link).await?;
+    if !member.applies_raises && member.durable_index < raise {
+        send(transfers, peers, link, &first.vote, previous).await?;
+    }
+    Ok(())
 }

@@ -423,6 +423,11 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             }
             let input = while_leading(self.network.progress.clone(), input);
             let (first, rest) = wait_for_first(input).await;
+            if let Some(first) = &first {
+                let Network { transfers, peers, .. } = &self.network;
+                let sent = snapshot::send_instead_of_raise(transfers, peers, &self.link, first);
+                sent.await.map_err(|status| unreachable_error(&status))?;
+            }
             let replies = self.open_stream(first, rest).await?;
             let results = futures::stream::unfold(Some(replies), |replies| async {
                 let mut replies = replies?;

@@ -402,6 +402,7 @@ impl Peer for PeerService {
             state_bytes: Some(self.reader.charged_bytes().unsigned_abs()),
             durable_index: self.reader.durable_applied().borrow().index,
             is_empty: crate::storage::log_store::is_empty(&self.log, &self.reader),
+            applies_raises: true,
             members,
         }))
     }
