@@ -110,7 +110,7 @@ pub(crate) struct PlanArgs {
     #[arg(long, value_name = "PATH")]
     etcd_bin: Option<PathBuf>,
     /// The last release, for the command and the feature `upgrade`
-    #[arg(long, value_name = "PATH", default_value_os_t = built("old/7275a2ae/target/debug/kelson"))]
+    #[arg(long, value_name = "PATH", default_value_os_t = built("old/eede7c41/target/debug/kelson"))]
     old_bin: PathBuf,
     /// Without it, the time
     #[arg(long)]

@@ -36,6 +36,13 @@ pub fn etcd_binary() -> PathBuf {
     root().join("target/peers/bin/etcd")
 }
 
+/// The last release of Kelson, which `cargo xtask upgrade` builds.
+pub fn last_release() -> PathBuf {
+    let binary = root().join("target/old/eede7c41/target/debug/kelson");
+    assert!(binary.exists(), "this test needs {}: run `cargo xtask upgrade`", binary.display());
+    binary
+}
+
 /// Root of the checkout.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the root").to_path_buf()

@@ -138,7 +138,8 @@ impl BackupCycle<'_> {
         };
         let data_dirs = joined(&record.data_dirs, &self.member.cluster.data_dirs);
         let members = joined(&notes.members, &self.member.cluster.members);
-        let raised = Notes { members, ..self.protected(notes, keep) };
+        let member_ids = joined(&notes.member_ids, &self.member.cluster.member_ids);
+        let raised = Notes { members, member_ids, ..self.protected(notes, keep) };
         if data_dirs == record.data_dirs && raised == *notes {
             return Ok(());
         }

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use kelson_etcd_files::EtcdFileError;
 
 /// Why a file cannot be decrypted, although it may be whole.
-pub(super) const OTHER_KEY: &str = "it is encrypted for another key";
+pub(super) const OTHER_KEY: &str =
+    "it is encrypted for another key, or the key file has only the public key";
 
 /// The source of a [`BackupError::Io`] for such a file.
 #[derive(Debug, thiserror::Error)]

@@ -65,6 +65,9 @@ pub struct Notes {
     pub tables: Option<u64>,
     /// Names of the members that have run while it was the newest backup.
     pub members: Vec<String>,
+    /// The ids of those members, in hexadecimal. Versions up to 0.4.0 do not note them.
+    #[serde(default)]
+    pub member_ids: Vec<String>,
     /// Digests of the public keys that it is encrypted for.
     pub keys: Vec<String>,
     /// Size of the encrypted file. Unit: bytes.
@@ -116,6 +119,8 @@ pub struct Cluster {
     pub data_dirs: Vec<String>,
     /// Names of the members that have run.
     pub members: Vec<String>,
+    /// The ids of those members, in hexadecimal.
+    pub member_ids: Vec<String>,
     /// See [`Timeline::epoch`].
     pub epoch: u64,
 }

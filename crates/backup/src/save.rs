@@ -71,6 +71,7 @@ pub(super) fn save(
         is_at_revision: since_revision.is_some_and(|changes| changes.is_empty()),
         tables: reader.tables_digest(at),
         members: cluster.members.clone(),
+        member_ids: cluster.member_ids.clone(),
         keys: repository.backend().keys().map(Keys::prints).unwrap_or_default(),
         encrypted_size,
         keep: Some(keep),

@@ -65,6 +65,10 @@ pub struct Parent {
     pub cluster: String,
     /// The related timelines that the repository had at a restore, which it succeeds; none for a rehearsal.
     pub known: Vec<String>,
+    /// Only from a restore of a snapshot, which names no timeline: the ids of the snapshot's members whose name and
+    /// peer URL the new cluster has taken.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced_members: Vec<String>,
 }
 
 /// The last that a repository has of a timeline.

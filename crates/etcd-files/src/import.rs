@@ -9,8 +9,8 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use bytes::Bytes;
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::hooks::{
-    BuildError, RESTORE_MARK, REVISION_MAX, RowReceiver, StateBuilder, Tables, etcd_mark,
-    is_possible,
+    BACKUPS_MARK, BuildError, RESTORE_MARK, REVISION_MAX, RowReceiver, StateBuilder, Tables,
+    etcd_mark, is_possible,
 };
 use kelson_storage::{
     DataDir, Imported, LogId, OpenError, Reader, ReceivedState, Row, StoreMaintenance,
@@ -74,6 +74,8 @@ pub struct ImportPlan {
     /// How much to raise the revision above the newest one of the source. The source revisions are
     /// then compacted.
     pub raise: Option<u64>,
+    /// Whether the state records that the cluster makes backups.
+    pub expects_backups: bool,
 }
 
 /// Fills the state, or goes on with a state that an interrupted import of the same source has left.
@@ -229,6 +231,10 @@ fn tables(
     done.compacted = scheduled.max(metadata.compactions.finished).unwrap_or(-1);
     done.leases = metadata.leases.len();
     done.users = metadata.auth.users.len();
+    let mut uuids = vec![etcd_mark(plan.applied)];
+    if plan.expects_backups {
+        uuids.push((BACKUPS_MARK, Bytes::copy_from_slice(&plan.applied.index.to_be_bytes())));
+    }
     Ok(Tables {
         leases: metadata.leases,
         alarms: metadata.alarms,
@@ -236,7 +242,7 @@ fn tables(
         members: plan.members.clone(),
         removed: plan.removed.clone(),
         membership: Some((plan.applied, plan.membership.clone())),
-        uuids: vec![etcd_mark(plan.applied)],
+        uuids,
         cluster_version: plan.cluster_version.clone(),
         scheduled_compaction: scheduled,
         finished_compaction: metadata.compactions.finished,

@@ -26,6 +26,6 @@ pub use tools::readdress::readdress;
 pub use tools::recover::{make_survivor, skip_revisions};
 pub use tools::replace::{Cluster, OldMember, Replacement};
 pub use tools::replay::read_member;
-pub use tools::restore::{Restore, RestoreError, Restored, Revisions, restore};
+pub use tools::restore::{Beginning, Restore, RestoreError, Restored, Revisions, restore};
 pub use tools::salvage::{Losses, salvage};
 pub use tools::survey::{PeerAnswer, Survey, ask_member, survey};

@@ -120,7 +120,7 @@ impl Roster {
             members: self.at.members.values().cloned().collect(),
             removed: self.at.removed.iter().copied().collect(),
             cluster_version: self.cluster_version.clone(),
-            raise: None,
+            ..ImportPlan::default()
         };
         Ok((plan, membership))
     }

@@ -20,8 +20,8 @@ pub use crate::backend::keys::{
 };
 pub use crate::base::row::{key_value_of, parse as parse_row};
 pub use crate::base::timeout::Timeout;
+pub use crate::base::types::{BACKUPS_MARK, RESTORE_MARK, REVISION_MAX, WINDOW_END, etcd_mark};
 use crate::base::types::{Fatal, WINDOW_END_MARK};
-pub use crate::base::types::{RESTORE_MARK, REVISION_MAX, WINDOW_END, etcd_mark};
 pub use crate::build::{BuildError, RowReceiver, StateBuilder, is_possible};
 pub use crate::mvcc::apply::TTL_MAX;
 use crate::mvcc::auth::check::{check_command, check_keys};

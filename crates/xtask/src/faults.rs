@@ -7,7 +7,7 @@ use crate::binaries::{self, cargo, root, run_command};
 use crate::{dist, peers};
 
 /// A running cluster must be able to upgrade from this commit, and to go back to it.
-const LAST_RELEASE: &str = "7275a2ae";
+const LAST_RELEASE: &str = "eede7c41";
 
 /// Runs `jepsen soak` on the binary of the packages.
 pub(crate) fn run(options: &[String]) -> Result<(), String> {
@@ -53,7 +53,7 @@ fn beside(server: &Path, name: &str) -> Result<Command, String> {
 }
 
 /// Builds the last release from the history, unless that was done before.
-fn build_last_release() -> Result<PathBuf, String> {
+pub(crate) fn build_last_release() -> Result<PathBuf, String> {
     let dir = root().join("target/old").join(LAST_RELEASE);
     let binary = dir.join("target/debug/kelson");
     if binary.exists() {

@@ -24,6 +24,7 @@ mod slow {
     pub(crate) mod restores;
     mod skip_damaged;
     mod space;
+    pub(crate) mod successors;
     pub(crate) mod timelines;
     mod undelete;
     mod wording;
@@ -47,6 +48,7 @@ mod nightly {
     mod hostile_clients;
     mod insight;
     mod lab;
+    mod last_release;
     mod leases;
     mod long_apply;
     mod many_calls;

@@ -119,13 +119,16 @@ impl Member<'_> {
             .map_err(|error| BackupError::State(io::Error::other(error.to_string())))?;
         let id = format!("{id:08x}");
         let Some(left) = open.first() else {
-            let parent = Parent::read(&self.lineage.data_dir);
-            if parent.is_none()
+            let origin = Parent::read(&self.lineage.data_dir);
+            if origin.is_none()
                 && let Some(timeline) = self.before_migration(repository, catalog)?
             {
                 return Ok(timeline);
             }
-            let parent = parent.or_else(|| self.before_snapshot_restore(catalog));
+            let parent = match origin.unwrap_or_default() {
+                origin if origin.id.is_empty() => self.before_snapshot_restore(catalog, &origin),
+                origin => Some(origin),
+            };
             let raised = self.reader.raised();
             let parent = parent.map(|it| Parent {
                 raise: raised.map_or(it.raise, |by| by.to.abs_diff(it.revision)),
@@ -153,11 +156,17 @@ impl Member<'_> {
         Ok(begin(id, cause, Some(parent)))
     }
 
-    /// A snapshot names no timeline. A cluster that is made from one succeeds the cluster with the same id, whose
-    /// peer URLs it has. An empty cluster does not, because nobody has chosen its data.
-    fn before_snapshot_restore(&self, catalog: &Catalog) -> Option<Parent> {
-        let same =
-            || catalog.histories.iter().filter(|listed| listed.cluster_id == self.cluster.id);
+    /// A snapshot names no timeline. A cluster that is made from a snapshot succeeds the cluster whose peer URLs it
+    /// has: one with the same id, or one with a member that the restore has replaced. An empty cluster succeeds none,
+    /// because nobody has chosen its data.
+    fn before_snapshot_restore(&self, catalog: &Catalog, origin: &Parent) -> Option<Parent> {
+        let is_same = |listed: &&ListedTimeline| {
+            let notes = catalog.backups_of(&listed.id).filter_map(|backup| backup.notes.as_ref());
+            let mut ids = notes.flat_map(|notes| &notes.member_ids);
+            listed.cluster_id == self.cluster.id
+                || ids.any(|id| origin.replaced_members.contains(id))
+        };
+        let same = || catalog.histories.iter().filter(is_same);
         let open = same().filter(|listed| !same().any(|later| later.succeeds(listed)));
         let [last] = Vec::from_iter(open)[..] else { return None };
         let revision = self.reader.restored_at().unwrap_or(self.reader.revision());

@@ -112,6 +112,7 @@ impl World {
             id: "c1".to_owned(),
             data_dirs,
             members: vec!["m".to_owned()],
+            member_ids: Vec::new(),
             epoch: 0,
         }
     }

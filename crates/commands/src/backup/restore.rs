@@ -7,7 +7,7 @@ use kelson_api::etcdserverpb::Member;
 use kelson_backup::changes::Catalog;
 use kelson_backup::{BackupName, Parent, Repository, RestorePlan, Until, UtcTime};
 use kelson_etcd_files::{Database, ImportTarget};
-use kelson_member::{Restore, RestoreError, Revisions};
+use kelson_member::{Beginning, Restore, RestoreError, Revisions};
 
 use super::{catalog, point};
 use crate::common::interrupt::Scratch;
@@ -64,10 +64,9 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
         let survey = |database: &Database| Ok(database.metadata()?.members);
         let decide = |dir: &Path, former: Vec<Member>| {
             let origin = place_in_history(&former).map_err(RestoreError::Unpack)?;
-            origin
-                .write(dir)
-                .map(|()| revisions)
-                .map_err(|error| RestoreError::Unpack(error.to_string()))
+            origin.write(dir).map_err(|error| RestoreError::Unpack(error.to_string()))?;
+            // A rehearsal has no known timelines, and is not expected to make backups.
+            Ok(Beginning { revisions, expects_backups: !origin.known.is_empty() })
         };
         eprintln!(
             "{}",

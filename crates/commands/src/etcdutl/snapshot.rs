@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use kelson_api::etcdserverpb::Member;
+use kelson_backup::Parent;
 use kelson_config::{Config, FlagValue as _, Url, parse_members};
 use kelson_etcd_files::{
     Database, DigestCheck, EXPORT_PART_DIR, EtcdFileError, EtcdVersion, OutsideLog, QuotaRule,
     check_digest,
 };
-use kelson_member::{Restore, RestoreError, Revisions};
+use kelson_member::{Beginning, Restore, RestoreError, Revisions};
 use kelson_migration::{Export, HandBack};
 use kelson_report::text::quoted;
 use kelson_storage::offline::StoppedMember;
@@ -88,16 +89,18 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
     let survey = |database: &Database| {
         Ok((!is_chosen && database.has_row(is_of_apiserver)?, database.metadata()?.members))
     };
-    let decide = |_: &Path, (is_of_kubernetes, members): (bool, Vec<Member>)| {
+    let decide = |dir: &Path, (is_of_kubernetes, members): (bool, Vec<Member>)| {
         check_peers(matches, &request, &members).map_err(RestoreError::Unpack)?;
+        note_replaced_members(dir, &request, &members)?;
         if !is_of_kubernetes {
-            return Ok(bump.map_or(Revisions::Keep, Revisions::Bump));
+            let revisions = bump.map_or(Revisions::Keep, Revisions::Bump);
+            return Ok(Beginning { revisions, expects_backups: false });
         }
         say(
             "these are data of Kubernetes, whose informers would miss a return to old revisions: the cluster raises \
              its revision before it serves. --keep-revisions declines that",
         );
-        Ok(Revisions::RaiseAbove(0))
+        Ok(Beginning { revisions: Revisions::RaiseAbove(0), expects_backups: false })
     };
     let summary = carry_out(matches, &request, |_| Ok(snapshot), survey, decide)?;
     // Scripts wait for `added member` and `restored snapshot`, the words of etcdutl.
@@ -106,6 +109,25 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
     }
     say(&summary);
     Ok(())
+}
+
+/// Records which of the snapshot's members the new cluster replaces, so that its backups continue the former ones. The
+/// cluster id does not show that if members were added or removed since the cluster was founded.
+fn note_replaced_members(
+    dir: &Path,
+    request: &Restore,
+    former: &[Member],
+) -> Result<(), RestoreError> {
+    let replaced = former.iter().filter(|member| is_in_place(request, member) == Some(true));
+    let replaced_members = replaced.map(|member| format!("{:x}", member.id)).collect();
+    let origin = Parent { replaced_members, ..Parent::default() };
+    origin.write(dir).map_err(|error| RestoreError::Unpack(error.to_string()))
+}
+
+/// Whether the new cluster has the member's name at one of the member's saved peer URLs; `None` if it lacks the name.
+fn is_in_place(request: &Restore, member: &Member) -> Option<bool> {
+    let (_, urls) = request.initial_cluster.iter().find(|(name, _)| *name == member.name)?;
+    Some(urls.iter().any(|url| member.peer_ur_ls.contains(url)))
 }
 
 /// The `initial-cluster` in a member's configuration may be outdated: kubeadm lists only the members that were there
@@ -121,17 +143,11 @@ pub(crate) fn check_peers(
     let saved = member_list(
         former.iter().filter(|it| !it.name.is_empty()).map(|it| (&it.name, &it.peer_ur_ls)),
     );
-    let is_listed =
-        |member: &Member| request.initial_cluster.iter().any(|(name, _)| *name == member.name);
-    let is_missing = |member: &Member| !member.name.is_empty() && !is_listed(member);
-    // Whether the list has the member's name at one of its saved URLs; `None` if it lacks the name.
-    let is_in_place = |member: &Member| {
-        let (_, urls) = request.initial_cluster.iter().find(|(name, _)| *name == member.name)?;
-        Some(urls.iter().any(|url| member.peer_ur_ls.contains(url)))
-    };
+    let is_missing =
+        |member: &Member| !member.name.is_empty() && is_in_place(request, member).is_none();
     // If all members have other URLs, the cluster is restored on other machines.
     let has_stale_url =
-        [true, false].iter().all(|it| former.iter().any(|m| is_in_place(m) == Some(*it)));
+        [true, false].iter().all(|it| former.iter().any(|m| is_in_place(request, m) == Some(*it)));
     if is_from_file
         && former.iter().any(|it| it.name == request.name)
         && (former.iter().any(is_missing) || has_stale_url)
@@ -194,7 +210,7 @@ pub(crate) fn carry_out<Findings>(
     request: &Restore,
     decompress: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
     survey: impl FnOnce(&Database) -> Result<Findings, EtcdFileError>,
-    decide: impl FnOnce(&Path, Findings) -> Result<Revisions, RestoreError>,
+    decide: impl FnOnce(&Path, Findings) -> Result<Beginning, RestoreError>,
 ) -> Result<String, ToolError> {
     let snapshot = request.snapshot.display();
     let data_dir = request.data_dir.display();

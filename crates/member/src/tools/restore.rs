@@ -52,6 +52,15 @@ pub enum Revisions {
     RaiseAbove(i64),
 }
 
+/// How the restored cluster begins.
+#[derive(Clone, Copy, Debug)]
+pub struct Beginning {
+    /// What becomes of the snapshot's revisions.
+    pub revisions: Revisions,
+    /// Whether the cluster replaces one that has made backups, and so reports it if it makes none.
+    pub expects_backups: bool,
+}
+
 /// A complete member that is not in its place yet. Dropping it removes it.
 pub struct Restored {
     /// Its ids.
@@ -121,7 +130,7 @@ pub enum RestoreError {
 
 /// Restores one member. `decompress` gets a directory for its file, which is removed in the end, and returns the
 /// path of the snapshot. `survey` reads the snapshot beside the check of its digest. If that fits, `decide` gets the
-/// directory and the findings, and decides on the revisions. `progress` is called at intervals with what
+/// directory and the findings, and decides how the cluster begins. `progress` is called at intervals with what
 /// is done so far. Blocks.
 ///
 /// # Errors
@@ -130,7 +139,7 @@ pub fn restore<Findings>(
     request: &Restore,
     decompress: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
     survey: impl FnOnce(&Database) -> Result<Findings, EtcdFileError>,
-    decide: impl FnOnce(&Path, Findings) -> Result<Revisions, RestoreError>,
+    decide: impl FnOnce(&Path, Findings) -> Result<Beginning, RestoreError>,
     progress: &mut dyn FnMut(Imported),
 ) -> Result<Restored, RestoreError> {
     let config = NodeConfig {
@@ -172,7 +181,7 @@ pub fn restore<Findings>(
     // A wrong digest explains any other error.
     checked.transpose()?;
     let (database, findings) = opened?;
-    let revisions = decide(target.part_dir(), findings)?;
+    let Beginning { revisions, expects_backups } = decide(target.part_dir(), findings)?;
     let membership = seed::membership(&members)?;
     // One entry per member, as if each had been added by a log entry.
     let applied = LogId { term: FIRST_TERM, index: members.len() as u64 };
@@ -181,6 +190,7 @@ pub fn restore<Findings>(
         membership: codec::encode_membership(&membership),
         members: members.into_values().collect(),
         raise: if let Revisions::Bump(by) = revisions { Some(by) } else { None },
+        expects_backups,
         ..ImportPlan::default()
     };
     let imported = import_restored(&database, target.dir()?, &plan, progress)?;

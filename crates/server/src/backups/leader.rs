@@ -117,6 +117,7 @@ pub(super) fn cluster(app: &App) -> Cluster {
     Cluster {
         id: format!("{:x}", status.cluster_id),
         data_dirs: std::iter::once(own.clone()).chain(others).collect(),
+        member_ids: members.iter().map(|member| format!("{:x}", member.id)).collect(),
         members: members.into_iter().map(|member| member.name).collect(),
         epoch: kelson_raft::epoch_of(status.term),
     }

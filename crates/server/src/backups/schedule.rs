@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use kelson_backup::changes::CurrentTimeline;
+use kelson_backup::changes::{Catalog, CurrentTimeline};
 use kelson_backup::{
     BackupCycle, BackupError, BucketSettings, Cluster, CycleOutcome, Keep, Repository, UtcTime,
 };
@@ -31,6 +31,8 @@ use crate::app::App;
 const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
 /// How long a member that stops waits for its changes to be saved.
 const STOP_WAIT: Duration = Duration::from_secs(3);
+/// How long a restored member waits for the highest revision in the repository.
+const CATALOG_WAIT: Duration = Duration::from_secs(10);
 /// Bytes between two pauses of the work.
 const STEP: u64 = 256 << 10;
 /// Longest pause after a failure.
@@ -127,6 +129,7 @@ struct Order {
 #[derive(Clone)]
 pub(crate) struct Backups {
     app: App,
+    schedule: Schedule,
     saved: watch::Receiver<Saved>,
     requests: mpsc::Sender<oneshot::Sender<()>>,
     orders: mpsc::Sender<Order>,
@@ -159,6 +162,7 @@ impl Backups {
         if !lag.is_zero() {
             StoreMaintenance::of(&app.reader).keep_table_changes(JOURNAL_BYTES);
             tasks.spawn(await_other_leader(app.clone(), Arc::clone(&current_timeline)).boxed());
+            let schedule = schedule.clone();
             tasks.spawn(
                 task::run(
                     (app.clone(), current_timeline),
@@ -170,7 +174,25 @@ impl Backups {
                 .boxed(),
             );
         }
-        Self { app: app.clone(), saved, requests, orders }
+        Self { app: app.clone(), schedule, saved, requests, orders }
+    }
+
+    /// The highest revision in the repository. Returns 0 if the repository cannot be read in time, because an
+    /// unreachable repository must not keep a restored cluster from serving.
+    pub(crate) async fn highest_revision(&self) -> i64 {
+        let schedule = self.schedule.clone();
+        let read = tokio::task::spawn_blocking(move || Catalog::read(&schedule.repository()?));
+        let error = match tokio::time::timeout(CATALOG_WAIT, read).await {
+            Ok(Ok(Ok(catalog))) => return catalog.highest_revision(),
+            Ok(Ok(Err(error))) => error.to_string(),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(
+            error,
+            "cannot read the backup repository, so the new revision follows the clock alone"
+        );
+        0
     }
 
     /// Makes a backup, and returns its name and its timeline. `None`: another member makes the backups.

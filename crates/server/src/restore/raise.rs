@@ -59,15 +59,20 @@ fn member_dir(app: &App) -> &Path {
     app.reader.state_dir().parent().unwrap_or(Path::new("."))
 }
 
-/// Returns once the revision is raised, or if no raise is due or possible.
+/// Returns once the revision is raised, or if no raise is due or possible. `saved_revision` resolves to the highest
+/// revision in the member's backup repository, which `snapshot restore` does not read.
 ///
 /// # Errors
 /// The mark cannot be read or removed.
-pub(crate) async fn before_serving(app: &App) -> Result<(), OpenError> {
+pub(crate) async fn before_serving(
+    app: &App,
+    saved_revision: impl Future<Output = i64>,
+) -> Result<(), OpenError> {
     let Some(pending) = blocking(|| PendingRaise::read(member_dir(app)))? else {
         await_raise_of_others(app).await;
         return Ok(());
     };
+    let request = PendingRaise { floor: pending.floor.max(saved_revision.await), ..pending };
     let begun = Instant::now();
     while !pending.is_done(&app.reader) {
         let others = Others::ask(app).await;
@@ -81,7 +86,7 @@ pub(crate) async fn before_serving(app: &App) -> Result<(), OpenError> {
             );
             blocking(|| Note::NotRaised.keep(&app.reader, app.reader.revision()))?;
             break;
-        } else if let Err(error) = propose(app, pending).await {
+        } else if let Err(error) = propose(app, request).await {
             tracing::warn!(error, "cannot raise the revision; trying again");
             sleep(START_WAIT / 6).await;
         }

@@ -495,7 +495,10 @@ async fn check_imported_data(member: &RunningMember, compares: bool) -> Result<(
         tokio::time::sleep(DISPUTE_PAUSE).await;
         etcd_hashes::compare(app, &member.reporter.comparisons).await?;
     }
-    raise::before_serving(app).await.map_err(StartError::from)?;
+    let saved = OptionFuture::from(member.backups.as_ref().map(Backups::highest_revision));
+    raise::before_serving(app, saved.map(Option::unwrap_or_default))
+        .await
+        .map_err(StartError::from)?;
     let _is_first = app.probes.has_checked_data.set(());
     Ok(())
 }

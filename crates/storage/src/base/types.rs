@@ -379,7 +379,7 @@ pub const WINDOW_END: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: 
 pub(crate) const RAISE_MARK: u64 = RESTORE_MARK + 2;
 
 /// Nor this one. Its row exists from the first backup of the cluster until backups are turned off.
-pub(crate) const BACKUPS_MARK: u64 = RESTORE_MARK + 3;
+pub const BACKUPS_MARK: u64 = RESTORE_MARK + 3;
 
 /// Adds that row. Like [`WINDOW_END`], it has no effect on etcd and on earlier versions.
 pub const BACKUPS_ON: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -2 };

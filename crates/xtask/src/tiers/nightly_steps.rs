@@ -81,6 +81,7 @@ fn real(scope: &Scope, binary: &str) -> Result<(), String> {
 
 fn members(scope: &Scope) -> Result<(), String> {
     ageing(scope, &shipped()?)?;
+    faults::build_last_release()?;
     real(scope, "members")
 }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kelson_etcd_files::SnapshotFile;
-use kelson_member::{Restore, Restored, Revisions, restore};
+use kelson_member::{Beginning, Restore, Restored, Revisions, restore};
 use kelson_storage::{ReceivedState, StateSender, StoreMaintenance};
 use serde::{Deserialize, Serialize};
 
@@ -399,7 +399,8 @@ fn restore_once(home: &Home<'_>) -> Result<(), String> {
         data_dir: home.data(),
         ..Restore::default()
     };
-    restore(&asked, |_| Ok(home.snapshot()), |_| Ok(()), |_, ()| Ok(Revisions::Keep), &mut |_| ())
+    let beginning = Beginning { revisions: Revisions::Keep, expects_backups: false };
+    restore(&asked, |_| Ok(home.snapshot()), |_| Ok(()), |_, ()| Ok(beginning), &mut |_| ())
         .and_then(Restored::place)
         .map_err(|error| error.to_string())
 }
