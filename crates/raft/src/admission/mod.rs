@@ -1,9 +1,11 @@
-//! The admission rule: from what a data directory knows and what another member says, it decides
-//! whether this member serves that one, waits, refuses it, or is fenced for good. It does no I/O.
+//! The admission rule. From this member's stored state and the claims of another member, it decides
+//! whether this member serves the other one, waits, refuses it, or is permanently fenced (barred
+//! from the cluster). The rule does no I/O.
 //!
-//! Raft is safe only while members remember their votes and entries. Each member publishes the random
-//! id of its data directory, and each request says what its sender knows of the receiver. The ids
-//! also tell the incarnations of a cluster apart: a restore keeps the member ids, but not these.
+//! Raft is safe only while members retain their votes and log entries. To detect a loss of data,
+//! each member publishes the random id of its data directory, and each request carries the sender's
+//! record of the receiver's directory. The ids also distinguish the incarnations of a cluster: a
+//! restore keeps the member ids, but creates new directory ids.
 
 #[cfg(test)]
 mod model_tests;
@@ -12,34 +14,36 @@ use std::collections::BTreeSet;
 
 use kelson_storage::{Fence, LogId};
 
-/// The revision at which a cluster was restored. Its members are restored one by one and cannot agree
-/// on a random number, so only the ids of their directories tell two restores of one snapshot apart.
+/// Identifies an incarnation of a cluster by the revision at which the cluster was restored. The
+/// members are restored one by one and cannot agree on a random number, so only the ids of their
+/// data directories distinguish two restores of the same snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Incarnation(pub(crate) i64);
 
 impl Incarnation {
-    /// Of a cluster that empty members have founded.
+    /// The incarnation of a cluster that was bootstrapped from empty data directories.
     pub(crate) const FOUNDED: Self = Self(0);
 }
 
-/// What this member knows of itself.
+/// The facts about this member that the admission rule uses.
 pub(crate) struct Own {
     pub(crate) incarnation: Option<Incarnation>,
-    /// It has nothing from any leader.
+    /// Whether this member has never received entries or a snapshot from a leader.
     pub(crate) is_empty: bool,
     pub(crate) has_served: bool,
     pub(crate) is_sole_voter: bool,
     pub(crate) voters: Vec<u64>,
 }
 
-/// What the state of one member has about the data directory with which another one runs.
+/// How the data directory that a member currently uses compares with the one that another member's
+/// state has recorded for it. A member "has served" once it has published its client URLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Record {
-    /// The member has never served.
+    /// The state has no record of the member, because the member has never served clients.
     Nothing,
     SameDirectory,
     OtherDirectory,
-    /// It has served with an unknown directory, as an etcd does.
+    /// The member has served clients, but the id of its directory is unknown, as it is for an etcd.
     Served,
 }
 
@@ -47,28 +51,31 @@ pub(crate) enum Record {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sender {
     pub(crate) id: u64,
-    /// This member has never heard of it.
+    /// Whether the sender's id is unknown to this member.
     pub(crate) is_stranger: bool,
     pub(crate) incarnation: Option<Incarnation>,
-    /// By its own word.
+    /// Whether the sender has served clients, according to the sender itself.
     pub(crate) has_served: bool,
-    /// This member's record of it.
+    /// This member's record of the sender's data directory.
     pub(crate) record: Record,
-    /// Its record of this member; `None` if it has not told.
+    /// The sender's record of this member's data directory; `None` if the sender has not reported
+    /// it.
     pub(crate) claim: Option<Record>,
 }
 
-/// What another member has shown.
+/// The input of the admission rule: a message from another member, or a conclusion drawn from one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Evidence {
     Request(Sender),
-    /// The notice that this member was removed, from a member of which it has this record.
+    /// A notice that this member was removed, with this member's record of the notice's sender.
     Removal(Record),
-    /// The same from a member that has gone on alone by a recovery, while a quorum is on this side.
+    /// A removal notice from a member that a recovery has made a cluster of its own, while this
+    /// member still belongs to a cluster with a quorum.
     RemovalByMinority,
-    /// This very directory has acknowledged an entry that it lacks.
+    /// This member's log lacks an entry that it has acknowledged with the same data directory.
     LostEntries,
-    /// A leader's log or term contradicts this member's. `has_other_leader`: a quorum is on this side.
+    /// A leader's log or term contradicts this member's. `has_other_leader` is true if this member
+    /// follows a different leader, which shows that a quorum agrees with this member.
     Contradiction {
         has_other_leader: bool,
     },
@@ -77,18 +84,19 @@ pub(crate) enum Evidence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Serve,
-    /// Until the sender has told its record.
+    /// The request cannot be served until the sender reports its record of this member.
     Wait,
-    /// The two belong to different incarnations, and neither can tell which one is wanted.
+    /// The two members belong to different incarnations, and neither can determine which
+    /// incarnation the operator intends to keep.
     Refuse,
     Fenced(Fence),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Admission {
-    /// The caller has it on disk before it acts on it.
+    /// Set once this member is fenced. The caller must persist the fence before acting on it.
     fence: Option<Fence>,
-    /// Who knows this member with another directory.
+    /// The members that have recorded a different data directory for this member.
     witnesses: BTreeSet<u64>,
 }
 
@@ -101,7 +109,8 @@ impl Admission {
         let verdict = match (self.fence, evidence) {
             (Some(fence), _) => Verdict::Fenced(fence),
             (_, Evidence::Request(sender)) => self.check_request(own, sender),
-            // The former incarnation may have removed an id that the restore has brought back.
+            // The cluster from before the restore may have removed a member id that the restored
+            // cluster uses again.
             (_, Evidence::Removal(Record::Nothing)) if is_restored(own.incarnation) => {
                 Verdict::Refuse
             }
@@ -121,11 +130,12 @@ impl Admission {
 
     fn check_request(&mut self, own: &Own, sender: Sender) -> Verdict {
         use Record::{Nothing, OtherDirectory, SameDirectory, Served};
-        // A stranger may have joined a founder's cluster later, with the state of an etcd.
+        // An unknown sender may have joined a bootstrapped cluster later, with the state of an
+        // etcd.
         let began_empty =
             is_restored(own.incarnation) || own.incarnation.is_some() && !sender.is_stranger;
         match (sender.record, sender.claim) {
-            // The word of a member that may have lost its data counts for nothing.
+            // The sender may have lost its data, so its claims about this member are ignored.
             (OtherDirectory, _) => Verdict::Refuse,
             (_, None) if own.is_empty => Verdict::Wait,
             (_, Some(OtherDirectory | Served)) if own.is_empty => Verdict::Fenced(Fence::Emptied),
@@ -137,20 +147,23 @@ impl Admission {
             {
                 Verdict::Refuse
             }
-            // The only voter has itself added all other members.
+            // A sole voter has added every other member itself. If an unknown member has a record
+            // of this directory, the directory is therefore an older copy.
             (_, Some(SameDirectory)) if own.is_sole_voter && sender.is_stranger => {
                 Verdict::Fenced(Fence::Reverted)
             }
             (_, Some(Served)) if own.is_sole_voter && sender.is_stranger => {
                 self.add_witness(own, sender.id)
             }
-            // One side remembers an etcd in the place of a restored or emptied member that has never met it.
+            // One of the two members has the other on record as an etcd. The other was restored or
+            // emptied since, and has no record of the first.
             (Nothing, Some(Served)) if began_empty && sender.has_served => Verdict::Refuse,
             (Served, Some(Nothing)) if sender.incarnation.is_some() && own.has_served => {
                 Verdict::Refuse
             }
-            // Of two members that have served in one log, the later one knows the earlier one. So these
-            // belong to two restores of the same snapshot.
+            // If two members have served clients in the same cluster, the later one has a record of
+            // the earlier one. Neither has a record here, so they belong to two different restores
+            // of the same snapshot.
             (Nothing, Some(Nothing))
                 if is_restored(own.incarnation)
                     && own.has_served
@@ -163,9 +176,10 @@ impl Admission {
         }
     }
 
-    /// A member that was emptied may have founded its cluster again. It gives up once the former
-    /// cluster outnumbers its own, or at once if it is alone.
-    /// A restore is deliberate, so a restored member never does.
+    /// Counts `witness` as a member that has recorded a different data directory for this member.
+    /// This member may have been emptied and bootstrapped its cluster a second time. It is fenced
+    /// once the witnesses outnumber the voters on its own side, or immediately if it is the sole
+    /// voter. A restore is deliberate, so a restored member is never fenced here.
     fn add_witness(&mut self, own: &Own, witness: u64) -> Verdict {
         if own.incarnation != Some(Incarnation::FOUNDED) {
             return Verdict::Refuse;
@@ -184,11 +198,12 @@ fn is_restored(incarnation: Option<Incarnation>) -> bool {
     incarnation.is_some_and(|it| it != Incarnation::FOUNDED)
 }
 
-/// Whether a member that has lost its state, but not its vote and log, may take that of another member. That
-/// one has this `record` of it, and has `applied` so much. The own log goes on after `needed`.
+/// Decides whether a member that has lost its state, but not its vote and log, may copy the state
+/// of a donor. `record` is the donor's record of that member, and `applied` is the donor's last
+/// applied entry. The damaged member's log continues after `needed`.
 ///
-/// Applied entries are committed, so any state of the same incarnation is right. Only the id of the directory
-/// proves that incarnation.
+/// Applied entries are committed, so any state from the same incarnation is correct. Only the id of
+/// the data directory proves that the incarnation is the same.
 pub(crate) fn check_donor(record: Record, applied: LogId, needed: LogId) -> Verdict {
     if record == Record::OtherDirectory || contradict(applied, needed) {
         Verdict::Refuse
@@ -201,7 +216,7 @@ pub(crate) fn check_donor(record: Record, applied: LogId, needed: LogId) -> Verd
     }
 }
 
-/// Whether no log can have both entries: terms never fall along a log.
+/// Whether the two entries cannot be in the same log, because terms never decrease along a log.
 pub fn contradict(one: LogId, other: LogId) -> bool {
     one.index <= other.index && one.term > other.term
         || one.index >= other.index && one.term < other.term

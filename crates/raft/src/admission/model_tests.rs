@@ -1,34 +1,37 @@
 //! Checks the admission rule against every order of events up to a bound, on three members.
 //!
-//! Raft is reduced to one step: a candidate gets the vote of one other member, and commits its log and
-//! a write with it. Any pair may or may not meet, which covers all crashes and partitions. The rule is
-//! the product's; what a member knows, and the properties, are worked out here from the logs.
+//! The model reduces Raft to one step: a candidate gets the vote of one other member, and commits
+//! its log and one new write with that member. Any two members may or may not communicate, which
+//! covers all crashes and partitions. The admission rule is the production code; its inputs and the
+//! checked properties are computed here from the modeled logs.
 
 use std::collections::HashSet;
 
 use super::*;
 
-/// Most steps of a run, and most wipes, reverts, restores, migrations and repairs among them.
+/// The maximum number of steps in a run, and the maximum number of faults (wipes, reverts,
+/// restores, migrations and repairs) among these steps.
 const STEPS: usize = 6;
 const FAULTS: u8 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Step {
-    /// The first member leads with the second, or alone if they are the same.
+    /// The first member becomes leader with the vote of the second, or alone if both are the same.
     Lead(usize, usize),
     Restart(usize),
     Wipe(usize),
-    /// To the directory that it had when the run began.
+    /// The member's data directory is reverted to its contents at the start of the run.
     Revert(usize),
-    /// Of the two others, beside this member.
+    /// The two other members are restored from a snapshot, while the given member keeps its data.
     Restore(usize),
-    /// From etcd to Kelson.
+    /// The member is migrated from etcd to Kelson.
     Migrate(usize),
-    /// The first member has purged its log and lost its state, and asks the second for one.
+    /// The first member has purged its log and lost its state, and requests the state of the
+    /// second.
     Repair(usize, usize),
 }
 
-/// A check that is taken out.
+/// A safety check that a run disables, to show that a property is violated without it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Hole {
     FenceNotSaved,
@@ -42,29 +45,30 @@ enum Hole {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Member {
-    /// `None` for an etcd.
+    /// The id of the data directory; `None` for an etcd.
     directory: Option<u8>,
     incarnation: Option<Incarnation>,
     term: u8,
-    /// The term and a number of its own for each entry.
+    /// Each entry is a term and a number that identifies the write.
     log: Vec<(u8, u8)>,
-    /// The directory of each member that has served, by this log.
+    /// The data directory that each member has published, according to this member's log.
     published: [Option<Option<u8>>; 3],
     is_sole_voter: bool,
-    /// What the others have acknowledged to this process.
+    /// The log length that each other member has acknowledged to this process.
     acknowledged: [usize; 3],
     admission: Admission,
     truth: Truth,
 }
 
-/// What no member sees.
+/// Facts about a member that only the model has, and the admission rule cannot observe.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Truth {
-    /// Changes with each restore, and each founding by empty members.
+    /// The actual incarnation. It changes with each restore and each bootstrap by empty members.
     incarnation: u8,
     has_lost_data: bool,
     was_fenced: bool,
-    /// The sound members that have called this process.
+    /// Which members with a record of this member have sent a request to this process while it was
+    /// the sole voter.
     callers: [bool; 3],
 }
 
@@ -73,13 +77,14 @@ struct World {
     members: [Member; 3],
     faults: u8,
     writes: u8,
-    /// A member that lost data has voted before anybody could tell it, which no rule can prevent.
+    /// Whether a member that lost data has voted before any other member could report the loss to
+    /// it. No admission rule can prevent that.
     has_unwitnessed_vote: bool,
 }
 
 struct Run {
     first: World,
-    /// The flags of member 0 name only itself, as with kubeadm.
+    /// Whether the cluster grew from member 0, whose flags then name only itself, as with kubeadm.
     has_grown: bool,
     hole: Option<Hole>,
 }
@@ -127,7 +132,7 @@ impl Run {
         Self { first: World { members, ..World::default() }, has_grown, hole }
     }
 
-    /// Returns the number of states, or a shortest run that breaks a property.
+    /// Explores all runs. Returns the number of states, or a shortest run that violates a property.
     fn explore(&self) -> Result<usize, (Violation, Vec<Step>)> {
         let single = [Step::Restart, Step::Wipe, Step::Revert, Step::Restore, Step::Migrate];
         let of = |id| {
@@ -181,7 +186,8 @@ impl Run {
             }
             Step::Revert(id) if self.first.members[id].directory.is_some() => {
                 members[id] = Member { truth: lost, ..self.first.members[id].clone() };
-                // One of them then loses an election, so that only some runs use a term twice.
+                // Member 2 also loses an election after its revert, so that only some runs use a
+                // term twice.
                 members[id].term += u8::from(id == 2);
             }
             Step::Restore(left) => {
@@ -241,7 +247,8 @@ impl Run {
         if donor.truth.incarnation != member.truth.incarnation {
             return Err("two incarnations meet");
         }
-        // The logs then differ already, and the damaged state is kept.
+        // After an undetected vote by a member that lost data, the logs differ even without the
+        // repair, and the repair keeps the damaged state.
         if !donor.log.starts_with(&member.log) && !world.has_unwitnessed_vote {
             return Err("an acknowledged write is overwritten");
         }
@@ -300,7 +307,8 @@ impl Run {
         {
             return Ok(());
         }
-        // Two leaders of one term give different entries the same ids. The hash chain finds those.
+        // Two leaders of the same term give the same ids to different entries. The hash chain
+        // detects that case, not the admission rule.
         let terms = |member: &Member| Vec::from_iter(member.log.iter().map(|(term, _)| *term));
         let is_disguised = world.has_unwitnessed_vote
             && terms(&leader).get(voter.log.len().wrapping_sub(1)) == terms(voter).last();
@@ -320,12 +328,13 @@ impl Run {
         Ok(())
     }
 
-    /// Whether the receiver takes a request, and the sender its reply.
+    /// Whether the receiver accepts a request, and the sender accepts the reply.
     fn is_heard(&self, from: usize, sender: &Member, to: usize, own: &mut Member) -> bool {
         let mut claim = sender.record(to, own);
         let is_reply_taken = claim != Record::OtherDirectory;
         if own.directory.is_none() {
-            // What an etcd accepts is beyond the rule.
+            // An etcd does not run the admission rule, so the model assumes that it accepts only
+            // its own incarnation.
             return own.admission.fence.is_none()
                 && sender.truth.incarnation == own.truth.incarnation;
         } else if sender.directory.is_none() {
