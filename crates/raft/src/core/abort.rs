@@ -1,4 +1,4 @@
-//! Ends the process.
+//! Aborts the process after a fatal error.
 
 use std::fmt::Display;
 

@@ -26,12 +26,12 @@ pub async fn blocking<T: Send + 'static>(
 
 type Step<T> = Box<dyn FnOnce(&mut T) + Send>;
 
-/// A value that is processed in steps. Dropping this ends the work after the current step and then
-/// drops the value.
+/// A value that is processed in steps by blocking closures. When the worker is dropped, it finishes
+/// the current step and then drops the value.
 pub(crate) enum BackgroundWorker<T> {
-    /// On its own thread.
+    /// The steps run on a dedicated thread.
     Thread(Sender<Step<T>>),
-    /// In a simulation, on the calling thread.
+    /// The steps run on the calling thread. Used in simulations.
     Inline(Arc<Mutex<T>>),
 }
 

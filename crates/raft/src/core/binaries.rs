@@ -1,8 +1,8 @@
-//! Decides which members may run etcd, from the state and the log alone. So the answer survives a
-//! restart, and a member that does not reply is what it was.
+//! Determines which members may run etcd, from the state and the log alone. The result therefore
+//! survives a restart, and does not change when a member is unreachable.
 //!
-//! A connection to an etcd (`Link::is_etcd`) says only how a call travels. Nothing that enters the log
-//! depends on it.
+//! A connection to an etcd (`Link::is_etcd`) determines only how an RPC is transported. Nothing
+//! that enters the log depends on the connection.
 
 use std::sync::Arc;
 
@@ -10,24 +10,28 @@ use kelson_storage::Reader;
 
 use crate::core::progress::Progress;
 
-/// The binaries of the members. Clones give the same answers.
+/// Determines which members run etcd and which run Kelson. Clones return the same results.
 #[derive(Clone)]
 pub struct Binaries {
     /// The state, which names the members that run etcd.
     pub reader: Reader,
-    /// The log, which may have a change by an etcd that the state lacks.
+    /// The progress of the log, which may contain a membership change by an etcd that is not
+    /// applied to the state yet.
     pub progress: Arc<Progress>,
 }
 
 impl Binaries {
-    /// Whether any member may run etcd. Each new entry must then have a form for etcd. The state alone
-    /// cannot tell, because it may lack the entry that has added this member.
+    /// Whether any member may run etcd. If so, each new entry must also be encoded in etcd's
+    /// format. The state alone is not sufficient to decide this, because it may lack the entry that
+    /// added this member.
     pub fn is_mixed(&self) -> bool {
-        // In this order, so that a change that is applied meanwhile is not missed.
+        // Check the log before the state, so that a change that is applied in between is not
+        // missed.
         self.progress.awaits_etcd_change() || self.reader.is_mixed()
     }
 
-    /// Whether a member runs etcd, is about to, or has not said what it runs where etcd can join.
+    /// Whether the member runs etcd, is about to, or has not yet published which server it runs in
+    /// a cluster that an etcd can join.
     pub fn may_run_etcd(&self, member: u64) -> bool {
         self.is_mixed() && self.reader.storage_uuid(member).is_none()
     }

@@ -28,13 +28,13 @@ pub enum DecodeError {
         /// The error of the decoder.
         source: prost::DecodeError,
     },
-    /// An entry kind that this version does not know.
+    /// The kind of the log entry is unknown to this version.
     #[error("unknown kind of log entry: {0}")]
     UnknownKind(u8),
     /// A membership that openraft rejects.
     #[error("impossible membership: {0}")]
     Membership(#[source] OpenraftError),
-    /// Index 0 belongs to no entry.
+    /// The entry has index 0, which is not a valid index.
     #[error("log entry without an index")]
     NoIndex,
 }
@@ -85,7 +85,7 @@ struct MembershipEntry {
     change: Bytes,
 }
 
-/// A vote as the log keeps it.
+/// Encodes a vote in the format in which the log stores it.
 pub fn encode_vote(vote: &Vote) -> Bytes {
     let record = VoteRecord {
         term: vote.leader_id.term,
@@ -132,7 +132,7 @@ fn membership_of(record: MembershipRecord) -> Result<Membership, DecodeError> {
     Membership::new(voters, nodes).map_err(|e| DecodeError::Membership(e.into()))
 }
 
-/// A membership as the state keeps it.
+/// Encodes a membership in the format in which the state stores it.
 pub fn encode_membership(membership: &Membership) -> Bytes {
     membership_record(membership).encode_to_vec().into()
 }

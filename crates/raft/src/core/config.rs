@@ -23,12 +23,13 @@ pub type CompletionHook = Arc<dyn Fn(&Log, DoneCallback) -> DoneCallback + Send 
 /// Receives a short text whenever a long step of the start has made progress.
 pub type StartReport = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Why a starting member takes no part in its cluster, perhaps for a long time.
+/// The reason why a starting member does not participate in its cluster yet, possibly for a long
+/// time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standby {
-    /// It fetches another member's state.
+    /// The member is fetching another member's state to replace its own.
     Repairs,
-    /// It has no data, and waits for the answers of the others.
+    /// The member has no data, and is waiting for the other members to respond.
     Empty,
 }
 
@@ -60,8 +61,9 @@ pub struct NodeConfig {
     pub heartbeat_interval: Duration,
     /// `--election-timeout`.
     pub election_timeout: Duration,
-    /// How long the only voter of a cluster listens for unknown members after a restart, before it
-    /// becomes leader. With zero it becomes leader at once, before other members can reach it.
+    /// How long the sole voter of a cluster waits for requests from unknown members after a
+    /// restart, before it becomes leader. If zero, it becomes leader immediately, before other
+    /// members can reach it.
     pub sole_voter_wait: Duration,
     /// `--unsafe-no-fsync`: the log is written but not synced.
     pub unsafe_no_fsync: bool,
@@ -69,9 +71,9 @@ pub struct NodeConfig {
     pub max_request_bytes: usize,
     /// `--experimental-snapshot-catchup-entries`: log entries kept for members that were offline.
     pub snapshot_catchup_entries: u64,
-    /// `--force-new-cluster`: this member becomes the only one of its cluster.
+    /// `--force-new-cluster`: this member becomes the only member of its cluster.
     pub force_new_cluster: bool,
-    /// Whether this process has replaced itself. It then forces no new cluster, whatever the flags say.
+    /// Whether this process has re-executed itself. If so, `force_new_cluster` is ignored.
     pub is_restart: bool,
     /// `--auto-heal`: the cluster replaces this member if its data are lost.
     pub auto_heal: bool,
@@ -81,25 +83,28 @@ pub struct NodeConfig {
     pub log_segment_bytes: u64,
     /// `--wal-dir`: the log directory of an etcd that used this data directory, if it is elsewhere.
     pub etcd_wal_dir: Option<PathBuf>,
-    /// Whether a takeover opens a rollback window, and an open one stays.
+    /// Whether taking over etcd's data opens a rollback window, and whether a window that is
+    /// already open stays open.
     pub wants_window: bool,
-    /// The `--quota-backend-bytes` that etcd would get; 0 = none.
+    /// The value of `--quota-backend-bytes` that etcd would run with after a rollback; 0 if not
+    /// set.
     pub quota_flag: i64,
-    /// Whether the member keeps to its directory if that is moved. It holds a file open until the process ends.
+    /// Whether the member continues to use its data directory if the directory is moved. For this,
+    /// the member holds a file open until the process exits.
     pub pins_data_dir: bool,
     /// Opens the connections to other members.
     pub connect: PeerConnector,
-    /// Tells the service manager that a long start makes progress.
+    /// Reports the progress of a long startup to the service manager.
     pub start_report: StartReport,
-    /// Tells the server why the start waits, while it does.
+    /// Publishes the reason why the startup is waiting; `None` while it is not waiting.
     pub standby: watch::Sender<Option<Standby>>,
-    /// Called before the node ends with `Ending::Restart`. It may end the process instead, and the
-    /// data then still belong to etcd.
+    /// Called before the node ends with `Ending::Restart`. The callback may exit the process
+    /// instead, in which case the data directory still belongs to etcd.
     pub before_restart: Arc<dyn Fn() + Send + Sync>,
     /// Simulated parts of the machine. Only simulations set this.
     pub simulated: Option<Simulated>,
-    /// Settings of the store: checkpoints, compaction, memory. Its `data_dir` is replaced by the
-    /// one above.
+    /// Settings of the store: checkpoints, compaction, memory. Their `data_dir` is overridden by
+    /// [`NodeConfig::data_dir`].
     pub storage: kelson_storage::Options,
 }
 
@@ -139,7 +144,8 @@ impl NodeConfig {
         }
     }
 
-    /// The settings of a tool, which has no flags of the member and needs little memory.
+    /// The settings for an offline tool, which does not have the member's flags and needs little
+    /// memory.
     pub fn for_tool(data_dir: &Path) -> NodeConfig {
         let mut config =
             NodeConfig { initial_cluster: Vec::new(), ..Self::with_defaults(data_dir) };
@@ -158,7 +164,7 @@ impl NodeConfig {
         others.flat_map(|(_, urls)| urls.clone()).collect()
     }
 
-    /// How much of the log may wait for the disk. Unit: bytes.
+    /// The maximum number of bytes of log entries that may wait for an fsync.
     pub(crate) fn unsynced_bytes_max(&self) -> u32 {
         self.storage.written_bytes.clamp(8 << 20, 64 << 20) as u32
     }
@@ -182,7 +188,8 @@ impl NodeConfig {
         Ok((Identity { cluster_id: cluster_id(&ids), member_id }, members))
     }
 
-    /// The peer URLs of this member in `--initial-cluster`. They must match the advertised ones.
+    /// Returns the peer URLs of this member in `--initial-cluster`, which must match the advertised
+    /// peer URLs.
     pub fn own_urls(&self) -> Result<&[String], StartError> {
         let own = self.initial_cluster.iter().find(|(name, _)| *name == self.name);
         let Some((name, urls)) = own else {
@@ -201,13 +208,15 @@ impl NodeConfig {
         let election_timeout = self.election_timeout.as_millis() as u64;
         let config = Config {
             cluster_name: self.initial_cluster_token.clone(),
-            // After this time a heartbeat is sent a second way. `heartbeats` decides when one is due.
+            // openraft counts a heartbeat as failed if it has no reply after this time. The
+            // `heartbeats` module decides when heartbeats are sent.
             heartbeat_interval: election_timeout * 9 / 20,
-            // `campaign` decides when to ask for votes.
+            // The `campaign` module decides when to start an election.
             election_timeout_min: election_timeout - 1,
             // For this time after a heartbeat, a member votes for no other candidate.
             election_timeout_max: election_timeout,
-            // Except after a failed `transfer`.
+            // openraft's election timer is enabled only after a failed leadership transfer (see
+            // `transfer`).
             enable_elect: false,
             enable_heartbeat: false,
             enable_pre_vote: Some(true),
@@ -216,7 +225,7 @@ impl NodeConfig {
             enable_leader_restore: Some(false),
             allow_log_reversion: Some(false),
             snapshot_policy: SnapshotPolicy::Never,
-            // Only `purge` purges the log.
+            // Disable openraft's automatic purging: only the `purge` module purges the log.
             max_in_snapshot_log_to_keep: u64::MAX,
             max_payload_entries: 4096,
             ..Config::default()
@@ -225,7 +234,7 @@ impl NodeConfig {
     }
 }
 
-/// The URLs in an order in which two lists can be compared.
+/// Returns the URLs sorted, so that two lists can be compared.
 pub fn sorted(urls: &[String]) -> Vec<String> {
     let mut urls = urls.to_vec();
     urls.sort_unstable();

@@ -1,5 +1,5 @@
-//! How a member opens byte streams to the others. The server replaces the plain connector by one
-//! that also knows TLS.
+//! Opens byte streams to other members. The server replaces the plain TCP connector with one that
+//! also supports TLS.
 
 use std::io;
 use std::sync::Arc;
@@ -18,12 +18,12 @@ pub trait PeerIo: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerIo for T {}
 
-/// Connects to a peer URL, with TLS if the URL requires it. It limits the time of each step
-/// itself, because a lookup or a handshake may take longer than an election timeout.
+/// Connects to a peer URL, with TLS if the URL requires it. The connector applies its own timeout
+/// to each step, because a DNS lookup or a handshake may take longer than an election timeout.
 pub type PeerConnector =
     Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> + Send + Sync>;
 
-/// Plain TCP, for `http` URLs only.
+/// Returns a connector that uses plain TCP and supports only `http` URLs.
 pub fn plain_connector() -> PeerConnector {
     Arc::new(|url: String| {
         Box::pin(async move {
@@ -37,10 +37,10 @@ pub fn plain_connector() -> PeerConnector {
     })
 }
 
-/// Connects to a peer URL, for the calls that need no identity.
+/// Connects to a peer URL, for RPCs that do not require the caller's credentials.
 ///
 /// # Errors
-/// Nobody answers there.
+/// The connection cannot be established.
 #[inline(never)]
 pub fn channel_to(
     connect: &PeerConnector,
@@ -51,23 +51,24 @@ pub fn channel_to(
     Box::pin(async move { endpoint.connect_with_connector(connector).await })
 }
 
-/// The host and port that calls to a peer URL name, because a proxy may route by them.
+/// Returns the HTTP authority (host and port) for RPCs to a peer URL. A proxy may route by it.
 pub fn authority_of(url: &str) -> Authority {
     let named = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
     let authority = named.and_then(|named| named.trim_end_matches('/').parse().ok());
-    // The path of a socket is no host.
+    // The path of a Unix socket is not a valid host.
     authority.unwrap_or_else(|| Authority::from_static("localhost"))
 }
 
-/// An endpoint whose calls name this peer URL. It needs a connector.
+/// Returns an endpoint whose RPCs carry the scheme and authority of this peer URL. The endpoint
+/// must be used with a custom connector.
 pub(crate) fn endpoint_for(url: &str) -> Endpoint {
     let scheme = if url.starts_with("https:") { Scheme::HTTPS } else { Scheme::HTTP };
     let origin = Uri::builder().scheme(scheme).authority(authority_of(url)).path_and_query("/");
     Endpoint::from_static("http://member").origin(origin.build().expect("it has all parts"))
 }
 
-/// A channel that connects with its first call. It is not generic, so that the HTTP/2 client is
-/// compiled in this crate only.
+/// Returns a channel that connects on its first RPC. This function is not generic, so that the
+/// HTTP/2 client is compiled in this crate only.
 #[inline(never)]
 pub fn lazy_channel(endpoint: &Endpoint, connect: PeerConnector, url: String) -> Channel {
     endpoint.connect_with_connector_lazy(service(connect, url))

@@ -1,4 +1,5 @@
-//! What waits for this member's disk. The member serves beside a slow disk up to a bound in bytes.
+//! Tracks the work that is waiting for this member's disk. The member continues to serve with a
+//! slow disk until the backlog reaches a limit in bytes.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -6,17 +7,19 @@ use std::time::Duration;
 
 #[derive(Debug, Default)]
 pub(crate) struct DiskBacklog {
-    /// Payload of the entries that are appended and not synced.
+    /// The payload bytes of the entries that are appended but not yet fsynced.
     pub(crate) unsynced_bytes: AtomicU64,
     pub(crate) last_append: parking_lot::Mutex<Option<tokio::time::Instant>>,
-    /// Tasks that cannot go on before a sync: one that saves a vote, or a stream that is at its bound.
+    /// The number of tasks that are blocked until an fsync completes, such as a task that saves a
+    /// vote, or a replication stream that has reached the backlog limit.
     blocked: AtomicUsize,
-    /// Counts the finished operations of the log.
+    /// The number of log operations that have completed.
     pub(crate) finished: AtomicU64,
     pub(crate) stall_ms: AtomicU64,
-    /// The disk has stalled, and the member has no room for more. Another one should lead.
+    /// Whether the disk has stalled and the member can accept no more entries. Another member
+    /// should then become leader.
     pub(crate) is_stuck: AtomicBool,
-    /// It has been stuck for so long that it refuses requests.
+    /// Whether the disk has been stuck for so long that the member refuses requests.
     pub(crate) is_exhausted: AtomicBool,
 }
 

@@ -9,7 +9,7 @@ use kelson_storage::{Fence, OpenError};
 use crate::core::codec::DecodeError;
 use crate::core::types::OpenraftError;
 
-/// The advice for a member that only a replacement can bring back.
+/// The advice that error messages give for a member that can only be recovered by replacing it.
 pub const REPLACE: &str = "remove this member and add it again with `kelson recover --data-dir DIR \
                                   --rejoin CLIENT-URL`, which keeps its files";
 
@@ -19,7 +19,7 @@ pub enum StartError {
     /// Two members of `--initial-cluster` have the same URLs.
     #[error("--initial-cluster has the peer URLs of {0:?} twice: each member needs its own")]
     SameUrls(String),
-    /// No member of the cluster to join has answered.
+    /// No member of the cluster that this member should join has responded.
     #[error(
         "cannot fetch cluster info from peer urls: could not retrieve cluster information from the \
          given URLs: {0}"
@@ -31,10 +31,10 @@ pub enum StartError {
     /// The data directory is empty, but the cluster already knows this member.
     #[error("member {0:x} has already been bootstrapped: its data directory was lost; {REPLACE}")]
     AlreadyBootstrapped(u64),
-    /// The data directory lacks entries that it has acknowledged.
+    /// The data directory lacks entries that the member has acknowledged.
     #[error("{}", outdated_text(*.0))]
     Outdated(u64),
-    /// The log contradicts that of the leader.
+    /// This member's log contradicts the leader's log.
     #[error("{}", diverged_text(*.0))]
     Diverged(u64),
     /// The cluster has permanently removed this member.
@@ -73,19 +73,21 @@ pub enum StartError {
     /// `--force-new-cluster` was given for an empty data directory.
     #[error("consensus settings: --force-new-cluster needs a data directory that holds a member")]
     NothingToForce,
-    /// Files of this member are damaged or missing. They are unchanged.
+    /// Files of this member are damaged or missing. The failed start has not modified them.
     #[error("{damage}; {advice}")]
     Lost {
-        /// Its id, if the directory still tells it.
+        /// The member's id, if it can still be read from the data directory.
         member: Option<u64>,
-        /// What is wrong, and where.
+        /// A description of the damage and its location.
         damage: String,
-        /// What to do.
+        /// The action that the operator should take.
         advice: String,
-        /// Whether no start on these files can help, not even one of etcd.
+        /// Whether the member must be replaced, because neither Kelson nor etcd can start from
+        /// these files.
         needs_replacing: bool,
     },
-    /// The directory needs the operator, for this reason. It is unchanged.
+    /// The data directory requires an action of the operator, for the given reason. The directory
+    /// has not been modified.
     #[error("{0}")]
     Refused(String),
     /// The data directory of an etcd cannot be taken over.
@@ -119,7 +121,7 @@ impl StartError {
         match fence {
             Fence::Emptied => Self::AlreadyBootstrapped(member),
             Fence::Reverted => Self::Outdated(member),
-            // No loss of data, so `--auto-heal` leaves it to the operator.
+            // Divergence does not count as data loss, so `--auto-heal` leaves it to the operator.
             Fence::Diverged => Self::Diverged(member),
         }
     }

@@ -1,5 +1,5 @@
-//! Finds out whether HTTP/2 passes to a peer URL. Members of Kelson need that; those of etcd do not, so a proxy
-//! that speaks only HTTP/1.1 goes unnoticed until a migration.
+//! Probes whether a peer URL can be reached with HTTP/2. Kelson members require HTTP/2 and etcd
+//! members do not, so a proxy that supports only HTTP/1.1 goes unnoticed until a migration.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -11,31 +11,33 @@ use tower::ServiceExt;
 
 use crate::core::connect::{PeerConnector, channel_to};
 
-/// The beginning of a connection, with empty settings.
+/// The HTTP/2 connection preface, followed by an empty SETTINGS frame.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-/// What a Go program answers to that, without the date: the peer port of etcd 3.6 and 3.7, but also a proxy.
+/// The response of a Go HTTP/1.1 server to the preface, without the `Date` header. The peer port of
+/// etcd 3.6 and 3.7 responds this way, but so may a proxy.
 const GO_REFUSAL: [&str; 3] =
     ["HTTP/1.1 400 Bad Request", "Connection: close", "Content-Length: 0"];
 const ANSWER_TIME: Duration = Duration::from_secs(10);
 
-/// What a peer URL does with HTTP/2.
+/// How a peer URL responds to HTTP/2.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Http2Answer {
-    /// A gRPC server answers a call.
+    /// A gRPC server responds to an RPC.
     Passes,
-    /// It is refused as etcd refuses it, and no proxy shows. Kelson never answers so.
+    /// HTTP/2 is refused in the same way as etcd refuses it, and no proxy was detected. Kelson
+    /// never responds this way.
     Refused,
-    /// The connection is closed without a word. So does etcd 3.5 with TLS, and a member that refuses the
-    /// certificate.
+    /// The connection is closed without a response. etcd 3.5 with TLS does this, and so does a
+    /// member that rejects the client certificate.
     Closed,
-    /// Something else than a member answers, in this way.
+    /// Something other than a member responds. The string describes the response.
     Proxy(String),
 }
 
-/// Also returns the round trip.
+/// Probes how `url` responds to HTTP/2. Returns the result and the round-trip time.
 ///
 /// # Errors
-/// There is no answer, or only that of a proxy whose member is down.
+/// There is no response, or the response comes from a proxy whose member is down.
 pub async fn probe_http2(
     connect: &PeerConnector,
     url: &str,
@@ -50,7 +52,7 @@ pub async fn probe_http2(
         let round_trip = begun.elapsed();
         let answer = match &first[..len] {
             [] => Http2Answer::Closed,
-            // A frame with settings.
+            // A SETTINGS frame: the server supports HTTP/2.
             [0, _, _, 4, ..] => call(connect, url).await?,
             other => of_http1(&String::from_utf8_lossy(other)),
         };
@@ -76,8 +78,9 @@ fn of_http1(text: &str) -> Http2Answer {
     Http2Answer::Proxy(format!("it answers HTTP/2 with {shown:?}"))
 }
 
-/// Whether a proxy for HTTP stands before an etcd. Such a proxy must drop each header that `Connection` names. On
-/// this path, etcd refuses the header of a foreign cluster with 412, and otherwise the empty body with 400.
+/// Detects an HTTP proxy in front of an etcd. A proxy must drop each header that the `Connection`
+/// header lists. On the probed path, etcd responds with 412 if the request has the header of a
+/// foreign cluster, and with 400 (for the empty body) if that header was dropped.
 async fn drops_hop_headers(connect: &PeerConnector, url: &str) -> io::Result<bool> {
     let host = url.split_once("://").map_or(url, |(_, host)| host);
     let answers = async |hop_headers: &str, status: &str| {
@@ -95,7 +98,7 @@ async fn drops_hop_headers(connect: &PeerConnector, url: &str) -> io::Result<boo
     Ok(answers("", "412").await? && answers(", X-Etcd-Cluster-ID", "400").await?)
 }
 
-/// A proxy may take HTTP/2, and speak HTTP/1.1 to its member.
+/// Sends a gRPC request, because a proxy may accept HTTP/2 but use HTTP/1.1 towards its member.
 async fn call(connect: &PeerConnector, url: &str) -> io::Result<Http2Answer> {
     let channel = channel_to(connect, url).await.map_err(io::Error::other)?;
     let request = Request::post("/kelson.peer.Peer/Describe");

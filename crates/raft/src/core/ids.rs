@@ -1,5 +1,4 @@
-//! Types for numbers that are easily mistaken for one another, for signatures that take several of
-//! them.
+//! Newtypes for numbers that are easily confused, for use in functions that take several of them.
 
 /// Id of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -9,6 +8,6 @@ pub struct MemberId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogIndex(pub u64);
 
-/// A Raft term; 0 = before the first one.
+/// A Raft term; 0 means that no term has begun yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Term(pub u64);

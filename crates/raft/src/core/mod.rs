@@ -1,5 +1,5 @@
-//! What all other modules use: openraft's types for Kelson, their encoding on disk and between
-//! members, and the settings, errors and positions of a member.
+//! The definitions that all other modules use: openraft's types for Kelson, their encoding on disk
+//! and on the network, and the settings, errors and log positions of a member.
 
 pub(crate) mod abort;
 pub(crate) mod background;

@@ -17,71 +17,76 @@ use crate::core::ids::{MemberId, Term};
 use crate::core::ticker::Clock;
 use crate::core::types::{Membership, Vote};
 
-/// Indexes are those of storage: the first entry has index 1. The fields are grouped by who writes them.
+/// The log positions, vote and leader contact of this member. Indexes follow the storage crate: the
+/// first entry has index 1. The fields are grouped by the component that writes them.
 #[derive(Debug)]
 pub struct Progress {
     member_id: u64,
     started: Instant,
-    /// The highest term and the end of the log at startup.
+    /// The highest term and the last log index at startup.
     at_start: LogId,
     /// Term of the last entry of the log at startup.
     last_term_at_start: u64,
-    /// The log store, the state machine and replication each raise it when they learn of a commit.
+    /// The commit index. The log store, the state machine and replication each raise it when they
+    /// observe a commit.
     committed: AtomicU64,
     log: LogProgress,
     vote: VoteProgress,
     applied: ApplyProgress,
     contact: LeaderContact,
-    /// The longest recent round trip of a heartbeat, and when it has ended.
+    /// The longest recent round-trip time of a heartbeat, and the time at which it was measured.
     round_trip: Mutex<(Duration, Instant)>,
-    /// When the thread of consensus has last looked at the status.
+    /// When the status task last ran. It runs on the consensus thread, so an old value shows that
+    /// the thread is stalled.
     pub(crate) looked: Mutex<Instant>,
     shown: ShownStatus,
     pub(crate) failures: LeaderFailures,
     pub(crate) disk: DiskBacklog,
     pub clock: Arc<Clock>,
-    /// This and the next one are set through the node.
+    /// Whether this member should lead only if no other can. Set by `Node::avoid_leadership`.
     pub(crate) avoids_leadership: AtomicBool,
-    /// The others reach this member through a proxy.
+    /// Whether other members reach this member through a proxy. Set by `Node::announce_proxy`.
     pub(crate) is_proxied: AtomicBool,
 }
 
-/// Written by the log store when entries change.
+/// The log positions and voters, which the log store updates when entries change.
 #[derive(Debug, Default)]
 struct LogProgress {
     last_index: AtomicU64,
-    /// The highest `last_index` since the start. The log is cut before a snapshot replaces it.
+    /// The highest value of `last_index` since startup. `last_index` can decrease, because the log
+    /// is truncated before a snapshot replaces it.
     highest_index: AtomicU64,
-    /// The next start applies the log up to here at least.
+    /// The commit index that is saved on disk. The next startup applies the log at least up to this
+    /// index.
     saved_commit: AtomicU64,
-    /// After this index, the log has no change of members that an etcd has made.
+    /// The log contains no membership change by an etcd after this index.
     last_etcd_change: AtomicU64,
-    /// The voters in the newest membership in the log, with the index of its entry. `None` if they
-    /// must be learned from openraft.
+    /// The voters of the newest membership in the log, with the index of its entry. `None` if the
+    /// voters must first be read from openraft.
     voters: Mutex<Option<(u64, Voters)>>,
-    /// Whether this member is the only one of these voters.
+    /// Whether this member is the only voter in `voters`.
     sole_voter: AtomicBool,
 }
 
-/// Written by the log store when it saves a vote.
+/// The state of this member's vote, which the log store updates when it saves a vote.
 #[derive(Debug, Default)]
 struct VoteProgress {
     /// The highest term in which this member has voted or followed a leader.
     voted_term: AtomicU64,
-    /// The term in which this member leads, as far as it knows; 0 = none.
+    /// The term in which this member is leader according to its own vote; 0 if it is not leader.
     leading_term: AtomicU64,
     /// The term in which this member is a candidate; 0 = none.
     candidate_term: AtomicU64,
-    /// The end of the log when this member was last elected.
+    /// The last log index at the time when this member was last elected.
     last_index_when_elected: AtomicU64,
     /// Time of the last vote for another member, in the form of [`LeaderContact::accepted_ms`].
     granted_ms: AtomicU64,
     is_saving: AtomicBool,
-    /// The term and the id of the last leader that this member knows to be elected.
+    /// The term and the id of the last leader whose election this member has observed.
     elected: Mutex<Option<(u64, u64)>>,
 }
 
-/// Written by the state machine: the last applied entry.
+/// The last applied entry, which the state machine updates.
 #[derive(Debug, Default)]
 struct ApplyProgress {
     index: AtomicU64,
@@ -89,7 +94,7 @@ struct ApplyProgress {
     new_term: Notify,
 }
 
-/// Written by the services that receive a leader's messages.
+/// The last contact from a leader, which the services that receive a leader's messages update.
 #[derive(Debug, Default)]
 struct LeaderContact {
     /// Time of the last contact from a leader, in milliseconds since the start, plus one. It is 0
@@ -98,25 +103,28 @@ struct LeaderContact {
     heard: Mutex<Option<Heard>>,
 }
 
-/// Written by the task that publishes the status: the two fields that each call needs. The lock of the
-/// status would go from processor to processor.
+/// Copies of the two status fields that every client request needs, written by the task that
+/// publishes the status. Taking the lock of the status for each request would cause cache-line
+/// contention between CPUs.
 #[derive(Debug, Default)]
 struct ShownStatus {
     term: AtomicU64,
     is_learner: AtomicBool,
 }
 
-/// Written by the tasks that look for a crashed or vanished leader.
+/// The detected leader failures, written by the tasks that check for a crashed leader process or an
+/// unreachable leader host.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderFailures {
-    /// The last term whose leader was found to have no process, and how often that has happened.
+    /// The last term whose leader was detected as crashed. `crashes` counts these detections.
     pub(crate) crashed_term: AtomicU64,
     pub(crate) crashes: AtomicU64,
-    /// The term of a leader whose host does not answer; 0 once it does.
+    /// The term of a leader whose host does not respond; reset to 0 once the host responds.
     pub(crate) vanished_term: AtomicU64,
 }
 
-/// The arrival of the last message from a leader. Unlike a contact, it does not wait for the disk.
+/// The arrival of the last message from a leader. It is recorded immediately, whereas a leader
+/// contact is recorded only once the message is accepted, which may wait for the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Heard {
     pub(crate) leader: u64,
@@ -147,17 +155,18 @@ impl Voters {
     }
 }
 
-/// What a leader notes before it asks a quorum whether it still leads.
+/// The state that a leader records before it asks a quorum to confirm its leadership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Leadership {
     pub(crate) term: u64,
-    /// No entry above this index was acknowledged before this was noted, if the member still leads.
+    /// The read index. If the member is still leader, no entry above this index had been
+    /// acknowledged to a client when the value was recorded.
     pub(crate) committed: u64,
     pub(crate) voters: Voters,
 }
 
 impl Progress {
-    /// `voted_term` is the term of the vote on disk.
+    /// Creates the progress of a starting member. `voted_term` is the term of the vote on disk.
     pub(crate) fn new(
         MemberId(member_id): MemberId,
         Term(voted_term): Term,
@@ -201,7 +210,8 @@ impl Progress {
         }
     }
 
-    /// Call it before a status with these fields is published.
+    /// Updates the lock-free copies of the term and the learner flag. Call this before publishing a
+    /// status with these values.
     pub(crate) fn show(&self, term: u64, is_learner: bool) {
         self.shown.term.store(term, Ordering::Release);
         self.shown.is_learner.store(is_learner, Ordering::Release);
@@ -227,8 +237,8 @@ impl Progress {
         self.applied.index.load(Ordering::Acquire)
     }
 
-    /// Whether the log that this member found at startup may have committed entries not yet
-    /// applied.
+    /// Whether the log that this member found at startup may contain committed entries that are not
+    /// applied yet.
     pub(crate) fn is_behind(&self) -> bool {
         // An applied entry of a later term follows everything that was committed before startup.
         let has_later = self.applied.term.load(Ordering::Acquire) > self.at_start.term;
@@ -246,7 +256,7 @@ impl Progress {
         self.clock.note_change();
     }
 
-    /// Whether this process has ever had the log up to this index.
+    /// Whether the log or the state has reached `index` at any time since this process started.
     pub(crate) fn has_reached(&self, index: u64) -> bool {
         index <= self.log.highest_index.load(Ordering::Acquire).max(self.applied())
     }
@@ -257,7 +267,8 @@ impl Progress {
         }
     }
 
-    /// Whether this vote makes a second leader of one term. Some voter has then lost its vote.
+    /// Whether `vote` names a different leader for a term whose leader is already known. Two
+    /// leaders in one term prove that some voter has lost its saved vote.
     pub(crate) fn knows_other_leader(&self, vote: &Vote) -> bool {
         let is_other = |(term, id)| term == vote.leader_id.term && id != vote.leader_id.voted_for;
         vote.committed && self.vote.elected.lock().is_some_and(is_other)
@@ -288,8 +299,8 @@ impl Progress {
         self.clock.note_change();
     }
 
-    /// Waits until an entry of a later term is applied. Terms in a log never fall, so each entry of `term`
-    /// is applied by then or is never committed.
+    /// Waits until an entry of a term after `term` is applied. Terms in a log never decrease, so by
+    /// then each entry of `term` is either applied or will never be committed.
     pub(crate) async fn until_applied_after(&self, Term(term): Term) {
         loop {
             let applied = self.applied.new_term.notified();
@@ -306,8 +317,8 @@ impl Progress {
         self.note_elected(vote);
         let leads = vote.committed && vote.leader_id.voted_for == self.member_id;
         let leading_term = if leads { vote.leader_id.term } else { 0 };
-        // Update this before the vote can reach the candidate: the `Confirm` call reports it to the
-        // old leader.
+        // Update `voted_term` before the vote can reach the candidate, because the `Confirm` RPC
+        // reports this term to the old leader.
         self.vote.voted_term.fetch_max(vote.leader_id.term, Ordering::SeqCst);
         if leads {
             self.vote.last_index_when_elected.store(self.last_index(), Ordering::SeqCst);
@@ -322,8 +333,8 @@ impl Progress {
         }
     }
 
-    /// The highest term in which this member has voted or followed a leader. It will not vote in a
-    /// lower one.
+    /// The highest term in which this member has voted or followed a leader. The member will not
+    /// vote in a lower term.
     pub(crate) fn voted_term(&self) -> u64 {
         self.vote.voted_term.load(Ordering::SeqCst)
     }
@@ -333,17 +344,17 @@ impl Progress {
         self.vote.candidate_term.load(Ordering::SeqCst)
     }
 
-    /// The term in which this member leads, as far as it knows; 0 = none.
+    /// The term in which this member is leader according to its own vote; 0 if it is not leader.
     pub fn leading_term(&self) -> u64 {
         self.vote.leading_term.load(Ordering::SeqCst)
     }
 
-    /// Records that the log has a change of members by an etcd at this index.
+    /// Records that the log contains a membership change by an etcd at `index`.
     pub(crate) fn note_etcd_change(&self, index: u64) {
         self.log.last_etcd_change.fetch_max(index, Ordering::AcqRel);
     }
 
-    /// Whether the log may have a change of members by an etcd that is not applied.
+    /// Whether the log may contain a membership change by an etcd that is not applied yet.
     pub fn awaits_etcd_change(&self) -> bool {
         self.log.last_etcd_change.load(Ordering::Acquire) > self.applied()
     }
@@ -361,8 +372,8 @@ impl Progress {
         self.log.sole_voter.store(is_sole, Ordering::Release);
     }
 
-    /// Forgets the membership if its entry is after `index`, where the log was truncated. 0 = the
-    /// log was replaced.
+    /// Forgets the membership if its entry is after `index`, the point at which the log was
+    /// truncated. An `index` of 0 means that the whole log was replaced.
     pub(crate) fn forget_membership(&self, index: u64) {
         let mut voters = self.log.voters.lock();
         if index == 0 || voters.as_ref().is_some_and(|(known, _)| *known > index) {
@@ -389,7 +400,8 @@ impl Progress {
         }
     }
 
-    /// The last message from a leader, if it has arrived within this time and its term is not over.
+    /// Returns the last message from a leader, if it arrived within `time` and this member has not
+    /// moved to a later term since.
     pub(crate) fn heard_within(&self, time: Duration) -> Option<Heard> {
         let heard = *self.contact.heard.lock();
         heard.filter(|heard| heard.term >= self.voted_term() && heard.at.elapsed() < time)
@@ -399,8 +411,8 @@ impl Progress {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX - 1) + 1
     }
 
-    /// Time of the last contact from a leader or of the last vote for another member; at first, the
-    /// start.
+    /// The time of the last contact from a leader or of the last vote for another member, whichever
+    /// is later. Returns the startup time if there was neither.
     pub(crate) fn last_contact(&self) -> Instant {
         let leader_contact = self.contact.accepted_ms.load(Ordering::Acquire);
         let contact = leader_contact.max(self.vote.granted_ms.load(Ordering::Acquire));
@@ -419,7 +431,8 @@ impl Progress {
     }
 
     pub(crate) fn end_vote_save(&self) {
-        // The candidate gets this vote only now, so the wait for its victory begins now.
+        // The candidate receives this vote only after the save, so the wait for the result of its
+        // election starts now.
         if self.awaits_leader() && self.candidate_term() == 0 {
             self.vote.granted_ms.fetch_max(self.millis_since_start(), Ordering::AcqRel);
         }
@@ -452,14 +465,16 @@ impl Progress {
     pub(crate) fn note_round_trip(&self, took: Duration) {
         let mut longest = self.round_trip.lock();
         let (known, at) = *longest;
-        // A member that is still as far away has answered again by then.
+        // Replace an expired maximum. After twice its duration, a member that still has that
+        // latency would have responded again.
         if took >= known || at.elapsed() > 2 * known {
             *longest = (took, Instant::now());
         }
     }
 
-    /// The age of its last acknowledgment at which a leader has lost its quorum. The age counts from the
-    /// sending, and the next heartbeat leaves after the answer, so a sound leader reaches two round trips.
+    /// How old a leader's last quorum acknowledgment may be before the quorum counts as lost. The
+    /// age is measured from when the heartbeat was sent, and the next heartbeat is sent only after
+    /// the reply, so even for a healthy leader the age reaches two round trips.
     pub(crate) fn quorum_timeout(&self, election_timeout: Duration) -> Duration {
         let (round_trip, _) = *self.round_trip.lock();
         election_timeout + election_timeout.min(2 * round_trip)
@@ -473,9 +488,9 @@ impl Progress {
     /// not lead.
     ///
     /// Once leadership is confirmed, `committed` covers every acknowledged write, because this
-    /// member updates the commit index before it applies an entry or tells another member to apply
-    /// one. At first, entries that earlier leaders acknowledged may be above the commit index known
-    /// here, but the log had them when this member was elected.
+    /// member updates the commit index before it applies an entry or sends that index to another
+    /// member. Right after an election, entries that earlier leaders acknowledged may be above the
+    /// local commit index, but they were in the log when this member was elected.
     pub(crate) fn leadership(&self) -> Option<Leadership> {
         let term = self.leading_term();
         if term == 0 {
@@ -487,8 +502,8 @@ impl Progress {
         Some(Leadership { term, committed, voters })
     }
 
-    /// The read index for a linearizable read, if this member knows it without asking others: it is
-    /// the only voter, leads, and has applied an entry of its own term.
+    /// The read index for a linearizable read, if no other member has to be asked for it: this
+    /// member is the sole voter, is leader, and has applied an entry of its own term.
     ///
     /// This is the commit index, not the applied index. A member without a vote, which is joining
     /// or was just removed, may have applied and acknowledged more than this leader has applied,

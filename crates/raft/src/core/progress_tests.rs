@@ -36,7 +36,7 @@ fn a_sole_voter_reads_what_others_may_have_acknowledged() {
     progress.set_membership(6, &membership(&[7]));
     progress.set_vote(&Vote::new_committed(2, 7));
     progress.set_applied(LogId { term: 2, index: 6 });
-    // A joining member learns that 7 is committed and applies it before this leader does.
+    // A joining member learns that entry 7 is committed and applies it before this leader does.
     progress.set_committed(7);
     assert_eq!(progress.sole_voter_read_index(), Some(7));
 }

@@ -1,5 +1,5 @@
-//! Tells the caller of a failed proposal whether it may still take effect. Retries depend on this,
-//! not on the error text that the client gets.
+//! The error of a failed proposal, which states whether the proposal may still take effect. Retries
+//! depend on this distinction, not on the error text that the client gets.
 
 use kelson_api::Error;
 use tonic::Status;
@@ -7,7 +7,7 @@ use tonic::Status;
 /// Why a proposal has no result. Both variants hold the error for the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// The proposal entered no log and never will. It can safely be proposed again.
+    /// The proposal was not appended to any log and never will be, so it is safe to retry.
     #[error(transparent)]
     NotProposed(Error),
     /// The proposal may have been applied, or may still be.

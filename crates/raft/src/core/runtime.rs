@@ -1,7 +1,8 @@
 //! The runtime that openraft uses: tokio.
 //!
-//! A panic in any task ends the process. openraft notices only that of its core: without the task that
-//! sends entries to a member, the leader would go on and that member would never get another one.
+//! A panic in any of openraft's tasks aborts the process. openraft itself detects only a panic of
+//! its core task: if a replication task died, the leader would keep running and the affected member
+//! would never receive another entry.
 
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
@@ -35,7 +36,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        // Boxed, because tokio compiles its code for tasks once for each type of future.
+        // The future is boxed, because tokio's task code is compiled once for each type of future.
         TokioRuntime::spawn(AssertUnwindSafe(future.boxed()).catch_unwind().map(|outcome| {
             outcome.unwrap_or_else(|_| abort("run consensus", &"one of its tasks has panicked"))
         }))

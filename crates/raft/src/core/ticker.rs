@@ -1,5 +1,6 @@
-//! Times the periodic checks of a member. All of them fall on multiples of their period since one instant, so
-//! they share their wakeups. While the log does not change, a check that expects nothing runs once a second.
+//! Schedules the periodic checks of a member. All ticks fall on multiples of their period, counted
+//! from a common instant, so that the checks share their wakeups. While the log does not change, an
+//! idle check runs only once a second.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -11,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 const IDLE_PERIOD: Duration = Duration::from_secs(1);
 
-/// What the tickers of one member share.
+/// The time base and the change notification that all tickers of a member share.
 #[derive(Debug)]
 pub struct Clock {
     start: Instant,
@@ -24,13 +25,14 @@ impl Clock {
         Arc::new(Self { start: Instant::now(), changes: AtomicU64::new(1), changed: Notify::new() })
     }
 
-    /// Returns all tickers to their own periods.
+    /// Records that the log or the vote has changed, which makes idle tickers resume their normal
+    /// periods.
     pub(crate) fn note_change(&self) {
         self.changes.fetch_add(1, SeqCst);
         self.changed.notify_waiters();
     }
 
-    /// The next multiple of this period.
+    /// Returns the next instant that is a multiple of `period` after the start of the clock.
     pub(crate) fn next(&self, period: Duration) -> Instant {
         let elapsed = self.start.elapsed();
         let begun = elapsed.as_nanos() % period.as_nanos().max(1);
@@ -42,22 +44,23 @@ impl Clock {
     }
 }
 
-/// Times one periodic check.
+/// Schedules one periodic check.
 pub struct Ticker {
     clock: Arc<Clock>,
     period: Duration,
-    /// Of the clock, when the wait for the last tick began.
+    /// The value of the clock's change counter when the wait for the last tick began.
     changes: u64,
 }
 
 impl Ticker {
-    /// Waits for the next multiple of the period, and returns it. Cancel safe.
+    /// Waits for the next multiple of the period, and returns its offset from the start of the
+    /// clock. Cancel safe.
     pub async fn tick(&mut self) -> Duration {
         self.tick_or_idle(false).await
     }
 
-    /// As [`Ticker::tick`]. If the check `may_idle`, and the log and the vote stay as they are, this waits
-    /// for the next full second.
+    /// Like [`Ticker::tick`], but if `may_idle` is true and neither the log nor the vote changes,
+    /// waits for the next full second instead.
     pub async fn tick_or_idle(&mut self, may_idle: bool) -> Duration {
         let clock = &self.clock;
         let changed = clock.changed.notified();

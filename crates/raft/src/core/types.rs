@@ -61,7 +61,7 @@ pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Members
 /// A snapshot in openraft's form.
 pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId, Membership, SnapshotHandle>;
 
-/// An error of openraft. The server does not know its types.
+/// A type-erased error of openraft, so that the server does not depend on openraft's types.
 pub(crate) type OpenraftError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The snapshot data type for openraft.
@@ -77,12 +77,12 @@ pub enum SnapshotHandle {
 pub struct Peer {
     /// Name from `--initial-cluster`; empty for members that were added later.
     pub name: String,
-    /// The URLs at which other members reach it.
+    /// The URLs at which other members reach this member.
     pub peer_urls: Vec<String>,
 }
 
-/// openraft refuses a change of one voter that also changes a record, and a change in etcd's form drops
-/// the names.
+/// Compares only the URLs. openraft refuses a change of one voter that also modifies a `Peer`, and
+/// a membership change in etcd's format drops the names.
 impl PartialEq for Peer {
     fn eq(&self, other: &Self) -> bool {
         self.peer_urls == other.peer_urls
@@ -94,13 +94,15 @@ impl PartialEq for Peer {
 pub struct Commands(pub Bytes);
 
 impl Commands {
-    /// Whether the batch carries the same entry in etcd's form, as those of a mixed cluster do.
+    /// Whether the batch also carries the same entry in etcd's format, as the batches of a mixed
+    /// cluster do.
     pub(crate) fn has_original(&self) -> bool {
         <Carrier as prost::Message>::decode(self.0.clone()).is_ok_and(|it| it.original.is_some())
     }
 }
 
-/// The field of a `Batch` that applying skips. Only the migration crate knows its content.
+/// Decodes only the field of a `Batch` that holds the entry in etcd's format. The state machine
+/// ignores that field, and only the migration crate interprets its content.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Carrier {
     #[prost(message, optional, tag = "2")]
@@ -124,7 +126,7 @@ impl fmt::Display for Commands {
 /// The contents of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Payload {
-    /// Nothing. Each leader begins its term with such an entry.
+    /// An empty entry. Each leader appends one at the start of its term.
     Blank,
     /// Client commands.
     Commands(Commands),
@@ -176,7 +178,7 @@ impl RaftPayload for Payload {
     }
 }
 
-/// Tells the proposer the result of an entry, by a closure that runs once.
+/// Passes the result of an entry to its proposer by calling a closure once.
 pub struct CallbackResponder<T>(Box<dyn FnOnce(T) + Send>);
 
 impl<T> CallbackResponder<T> {

@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::core::codec;
 use crate::core::types::{RaftLogId, TypeConfig, Vote, raft_log_id, storage_log_id};
 
-/// A vote as a message.
+/// Converts a vote to its protobuf message.
 pub fn encode_vote(vote: &Vote) -> peer::Vote {
     peer::Vote {
         term: vote.leader_id.term,
@@ -37,7 +37,7 @@ fn encode_raft_log_id(id: Option<&RaftLogId>) -> Option<peer::LogId> {
     id.map(|id| encode_log_id(storage_log_id(id)))
 }
 
-/// A log id as a message.
+/// Converts a log id to its protobuf message.
 pub fn encode_log_id(id: LogId) -> peer::LogId {
     peer::LogId { term: id.term, index: id.index }
 }
@@ -51,7 +51,7 @@ pub(crate) fn decode_raft_log_id(id: Option<&peer::LogId>) -> Option<RaftLogId> 
     raft_log_id(decode_log_id(id))
 }
 
-/// openraft's entries or heartbeat as a message.
+/// Converts openraft's AppendEntries request, which may be a heartbeat, to its protobuf message.
 pub fn encode_append_request(request: &AppendEntriesRequest<TypeConfig>) -> peer::AppendRequest {
     let record = |entry| {
         let log::Entry { id, kind, payload } = codec::encode_entry(entry);
@@ -95,7 +95,7 @@ pub fn decode_append_request(
     })
 }
 
-/// A follower's answer to entries or a heartbeat as a message.
+/// Converts a follower's response to an AppendEntries request to its protobuf message.
 pub fn encode_append_result(result: &AppendResult<TypeConfig>) -> peer::AppendReply {
     use peer::append_reply::Outcome;
     let encode = |id: &RaftLogId| encode_log_id(storage_log_id(id));
@@ -135,7 +135,7 @@ pub fn decode_append_reply(reply: &peer::AppendReply) -> Result<AppendResult<Typ
     }
 }
 
-/// A request for a vote or a pre-vote as a message.
+/// Converts a vote or pre-vote request to its protobuf message.
 pub fn encode_vote_request(
     request: &VoteRequest<TypeConfig>,
     is_pre_vote: bool,
@@ -148,8 +148,10 @@ pub fn encode_vote_request(
     }
 }
 
-/// `followed` is the member that has the receiver's vote. Neither this wire nor etcd's names the leader
-/// behind a transfer, but it has led the term before the candidate's, and a term has one leader.
+/// Decodes a vote or pre-vote request. `followed` is the member that the receiver last voted for.
+/// Neither Kelson's nor etcd's protocol names the leader that started a leadership transfer, so
+/// `followed` is used: that leader led the term before the candidate's, and a term has only one
+/// leader.
 pub fn decode_vote_request(
     request: &peer::VoteRequest,
     followed: u64,
@@ -163,7 +165,7 @@ pub fn decode_vote_request(
     Ok(decoded)
 }
 
-/// A voter's answer as a message.
+/// Converts the response to a vote request to its protobuf message.
 pub fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> peer::VoteReply {
     peer::VoteReply {
         vote: Some(encode_vote(&response.vote)),
