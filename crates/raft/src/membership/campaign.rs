@@ -1,9 +1,9 @@
-//! Decides when this member starts an election. Followers
-//! campaign after one election timeout without a leader, at staggered times: two simultaneous
-//! candidates on a slow network would both lose. On a network with a high latency, these times are
-//! still too close together, so a voter also gives way to one whose slot comes earlier. A candidate
-//! that has lost campaigns again soon. One that waits for a voter's disk does not: its request lasts as
-//! long as its term, and no timeout here depends on this member's own disk.
+//! Decides when this member starts an election. Followers campaign after one election timeout
+//! without a leader, each in its own time slot, because two simultaneous candidates on a slow
+//! network would both lose. On a network with a high latency the slots are still too close
+//! together, so a voter also yields to a candidate with an earlier slot. A candidate that has lost
+//! retries soon. A candidate that is waiting for a voter's disk does not retry: its vote request
+//! stays open for the whole term, and no timeout here depends on this member's own disk.
 //!
 //! openraft's own timer uses one setting for both the pause between elections and the timeout of a
 //! vote request. That is too long for nearby members, or too short for distant ones and slow disks.
@@ -25,10 +25,12 @@ use crate::storage::state_machine::Raft;
 
 /// How many times per election timeout the state of a running election is checked.
 const CHECKS_PER_ELECTION: u32 = 50;
-/// How often the wait for slow voters doubles while one term after the other ends without a leader.
+/// The maximum number of times that the wait for slow voters doubles while consecutive terms end
+/// without a leader.
 const WAIT_DOUBLINGS: u64 = 3;
 
-/// This member's vote requests that are not answered yet, and the members that ask for its vote.
+/// Tracks this member's outstanding vote requests, and the pre-votes that it has granted to other
+/// candidates.
 #[derive(Debug, Default)]
 pub(crate) struct VoteRequests {
     under_way: AtomicUsize,
@@ -36,14 +38,15 @@ pub(crate) struct VoteRequests {
     term: AtomicU64,
     /// The term and the time of each unanswered request that is not a pre-vote, by voter.
     unanswered: Mutex<BTreeMap<u64, (u64, Instant)>>,
-    /// Whether a member has refused its pre-vote.
+    /// Whether another member has refused this member's pre-vote in the current attempt.
     is_pre_vote_refused: AtomicBool,
     /// When this member last granted a pre-vote, for each candidate.
     granted: Mutex<BTreeMap<u64, Instant>>,
     predecessors: Mutex<Predecessors>,
 }
 
-/// The voters to which this member gives way if they have asked for its vote since `since`.
+/// The voters with an earlier slot. This member yields to any of them to which it has granted a
+/// pre-vote after `since`.
 #[derive(Debug)]
 struct Predecessors {
     since: Instant,
@@ -56,11 +59,12 @@ impl Default for Predecessors {
     }
 }
 
-/// One vote request. Drop it when the request has ended in any way.
+/// Tracks one outstanding vote request. Drop the guard when the request has ended, whether it
+/// succeeded or not.
 pub(crate) struct VoteRequestGuard {
     requests: Arc<VoteRequests>,
     voter: u64,
-    /// `None` for a pre-vote.
+    /// The term of the request; `None` for a pre-vote.
     term: Option<u64>,
 }
 
@@ -79,18 +83,18 @@ impl VoteRequests {
         VoteRequestGuard { requests: self.clone(), voter, term: (!is_pre_vote).then_some(term) }
     }
 
-    /// Whether this voter has yet to answer the request of this term.
+    /// Whether the vote request of `term` to `voter` is still unanswered.
     pub(crate) fn is_unanswered(&self, voter: u64, term: u64) -> bool {
         self.unanswered.lock().get(&voter).is_some_and(|(asked, _)| *asked == term)
     }
 
-    /// Whether a request of this term is unanswered, and younger than `time`.
+    /// Whether a vote request of `term` is unanswered and was sent less than `time` ago.
     fn is_awaited(&self, term: u64, time: Duration) -> bool {
         self.unanswered.lock().values().any(|(asked, at)| *asked == term && at.elapsed() < time)
     }
 
-    /// Records that a member refused the pre-vote. It may have heard from the lost leader a moment
-    /// later than this member.
+    /// Records that another member refused the pre-vote. That member may have heard from the lost
+    /// leader slightly later than this member did.
     pub(crate) fn note_refused_pre_vote(&self) {
         self.is_pre_vote_refused.store(true, Ordering::Release);
     }
@@ -100,8 +104,8 @@ impl VoteRequests {
         self.granted.lock().insert(candidate, Instant::now());
     }
 
-    /// Whether another voter goes first in this election. If both went on, each would vote for
-    /// itself, and neither would win.
+    /// Whether a voter with an earlier slot is campaigning in this election. If both candidates
+    /// continued, each would vote for itself, and neither would win.
     pub(crate) fn is_superseded(&self) -> bool {
         let predecessors = self.predecessors.lock();
         let granted = self.granted.lock();
@@ -126,14 +130,14 @@ impl Drop for VoteRequestGuard {
     }
 }
 
-/// A random part of `time`.
+/// Returns a random duration between zero and `time`.
 fn random_part_of(time: Duration) -> Duration {
     // Without a random number, use the process id, so that candidates still differ.
     let random = getrandom::u32().unwrap_or(std::process::id());
     time.mul_f64(f64::from(random) / f64::from(u32::MAX))
 }
 
-/// The order of the voters after the loss of a leader.
+/// This member's position in the order in which the voters campaign after the loss of a leader.
 #[derive(Debug)]
 pub(super) struct CampaignSlot {
     /// How long this member waits after the election timeout before it campaigns.
@@ -143,8 +147,8 @@ pub(super) struct CampaignSlot {
 }
 
 impl CampaignSlot {
-    /// The voter whose id follows that of the lost leader goes first, and the others follow within
-    /// two fifths of the election timeout.
+    /// Computes the slot of the voter `own`. The voter whose id follows the id of the lost leader
+    /// campaigns first, and the others follow within two fifths of the election timeout.
     fn new(
         election_timeout: Duration,
         leader: u64,
@@ -163,29 +167,30 @@ impl CampaignSlot {
     }
 }
 
-/// What makes a campaign begin early.
+/// The events and observations that can start a campaign before the election timeout.
 #[derive(Default)]
 pub(crate) struct Signals {
-    /// By sender.
+    /// The incoming replication streams, by the id of their sender.
     pub(super) streams: Mutex<BTreeMap<u64, Streams>>,
-    /// A stream has ended, or the leader's host does not answer.
+    /// Notified when a replication stream has ended, or the leader's host does not respond.
     pub(super) leader_suspected: Notify,
-    /// The term of the leader whose host is probed whenever it falls silent.
+    /// The term of the leader whose host is probed whenever its heartbeats stop.
     pub(super) probed_term: AtomicU64,
-    /// The leader's last message before its host stopped answering.
+    /// The last message from the leader before its host stopped responding.
     pub(super) vanished_after: Mutex<Option<Heard>>,
     /// The last term in which this member has ended its leader's lease early.
     pub(super) unleased_term: AtomicU64,
     pub(crate) refused_candidate: Notify,
-    /// A heartbeat has arrived.
+    /// Notified when a heartbeat arrives.
     pub(crate) heartbeat: Notify,
 }
 
-/// The streams of entries from one member.
+/// The incoming replication streams from one member.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Streams {
     pub(super) open: usize,
-    /// The member is behind a proxy, which refuses connections while it restarts.
+    /// Whether the member is behind a proxy. A proxy refuses connections while it restarts, so a
+    /// refused connection does not prove that the member has crashed.
     pub(super) is_proxied: bool,
 }
 
@@ -206,8 +211,8 @@ impl Campaign {
         tokio::spawn(self.clone().run().boxed());
     }
 
-    /// The time for the next attempt. It is random, so that another member is unlikely to choose
-    /// the same.
+    /// Returns the time of the next attempt. The time is randomized, so that another member is
+    /// unlikely to choose the same one.
     fn next_attempt(&self) -> Instant {
         Instant::now() + self.election_timeout / 20 + random_part_of(self.election_timeout / 5)
     }
@@ -232,8 +237,8 @@ impl Campaign {
     async fn run(self) {
         let mut last_contact = self.progress.last_contact();
         let mut slot = self.slot();
-        // At every second attempt, this member does not give way, because the voters before it may
-        // be unable to win.
+        // On every second attempt this member does not yield, because the voters with earlier slots
+        // may be unable to win.
         let mut gives_way = true;
         let mut may_go_next = false;
         // If there is a leader, the other members refuse the pre-vote.
@@ -259,7 +264,8 @@ impl Campaign {
                     + random_part_of(self.election_timeout / 20);
                 may_go_next = !self.progress.awaits_leader();
             }
-            // The refused candidate has had its slot, and may lack entries that this member has.
+            // Campaign earlier after refusing a pre-vote: the refused candidate has used its slot,
+            // and may lack entries that this member has.
             if has_refused && may_go_next {
                 due = due.min(last_contact + self.election_timeout + slot.delay / 20);
             }
@@ -267,7 +273,8 @@ impl Campaign {
                 continue;
             }
             may_go_next = false;
-            // A pre-vote would wait for the save, and then depose the candidate that gets this vote.
+            // Do not campaign while a vote is being saved. The pre-vote would wait for the save,
+            // and then depose the candidate that receives the saved vote.
             if self.progress.is_saving_vote() {
                 due = self.next_attempt();
                 continue;
@@ -290,10 +297,11 @@ impl Campaign {
         }
     }
 
-    /// Campaigns once, but gives way to these voters if they have asked since `since`. Returns false if
-    /// consensus has stopped.
+    /// Campaigns once, but yields to any of `voters` that has requested a pre-vote after `since`.
+    /// Returns false if consensus has stopped.
     pub(super) async fn attempt(&self, since: Instant, voters: BTreeSet<u64>) -> bool {
-        // A member whose disk lags would win the pre-vote and then keep all waiting. The others go first.
+        // A member whose disk lags would win the pre-vote and then delay the whole election, so it
+        // lets the other voters campaign first.
         let last_slot = Instant::now() + self.election_timeout / 2;
         while self.progress.disk.unsynced_bytes.load(Ordering::Relaxed) > 0
             && Instant::now() < last_slot
@@ -305,9 +313,9 @@ impl Campaign {
         }
         self.vote_requests.is_pre_vote_refused.store(false, Ordering::Release);
         *self.vote_requests.predecessors.lock() = Predecessors { since, voters };
-        // openraft ignores this on a member that has no vote. A member whose own log takes its
-        // vote away must campaign as long as that entry is not committed: the others may need
-        // its vote, and their logs may be shorter.
+        // openraft ignores the election trigger on a member that is not a voter. A member whose own
+        // log removes it from the voters must still campaign while that entry is uncommitted: the
+        // other members may need its vote, and their logs may be shorter.
         //
         // After a lost election, `candidate_term` keeps the term of that election until the
         // next one.
@@ -319,8 +327,8 @@ impl Campaign {
         true
     }
 
-    /// Whether an election is under way that may still be won, so that `rival` must not begin another.
-    /// The candidate that has this member's vote is no rival.
+    /// Whether an election is in progress that may still be won, in which case `rival` must not
+    /// start another. The candidate that this member has voted for does not count as a rival.
     pub(crate) fn awaits_election(&self, rival: u64) -> bool {
         let chosen = self.raft.server_metrics().borrow_watched().vote.leader_id.voted_for;
         let has_just_voted = self.progress.awaits_leader()
@@ -328,24 +336,25 @@ impl Campaign {
         has_just_voted && rival != chosen || self.awaits_votes()
     }
 
-    /// Whether this member is a candidate that still waits for slow voters. The wait has an end, because
-    /// a hung disk must not keep the others from electing without it. It doubles, because the voters
-    /// may all be slow.
+    /// Whether this member is a candidate that is still waiting for slow voters. The wait is
+    /// bounded, because a hung disk must not prevent the other members from electing a leader. The
+    /// bound doubles with each failed term, because all voters may be slow.
     fn awaits_votes(&self) -> bool {
         let doublings = self.progress.terms_without_leader().saturating_sub(1).min(WAIT_DOUBLINGS);
         let wait = self.election_timeout * (1 << doublings);
         self.vote_requests.is_awaited(self.progress.candidate_term(), wait)
     }
 
-    /// Waits until an election is won or lost, or its voters have had their time. If a member
-    /// refused its pre-vote, this waits only a quarter of an election timeout, so that members that
-    /// do not answer cannot delay the next attempt. Votes that arrive later still count.
+    /// Waits until the election is won or lost, or the wait for the voters has timed out. If a
+    /// member refused the pre-vote, this waits only a quarter of an election timeout, so that
+    /// unresponsive members cannot delay the next attempt. Votes that arrive later still count.
     async fn wait_for_outcome(&self, former_term: u64) {
         let begun = Instant::now();
         let mut was_decided = false;
         while self.progress.leading_term() == 0 {
             tokio::time::sleep(self.election_timeout / CHECKS_PER_ELECTION).await;
-            // There is a moment without any request between the last pre-vote and the first vote.
+            // No request is outstanding between the last pre-vote and the first vote, so the
+            // election counts as decided only after two consecutive checks.
             let candidate_term = self.progress.candidate_term();
             let is_asked = candidate_term != former_term;
             let may_win = is_asked && self.progress.is_saving_vote() || self.awaits_votes();

@@ -5,8 +5,9 @@
 //! log could stall commits. The server, not this module, enforces etcd's rules on when a change is
 //! safe.
 //!
-//! While a member may run etcd, a change is one entry in etcd's form instead ([`ChangeRule`]). Only a change
-//! that began before `kelson hand-back` ends in Kelson's form; no member can be exported until then.
+//! While any member may run etcd, a change is instead a single entry in etcd's format
+//! ([`ChangeRule`]). Only a change that began before `kelson hand-back` is completed in Kelson's
+//! format, and no member can be exported until it is complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,19 +52,20 @@ fn lost_leadership(is_refused: bool) -> ProposeError {
     }
 }
 
-/// How openraft changes its membership.
+/// A membership change in the form in which it is submitted to openraft.
 enum RaftChange {
     /// An edit of the newest membership.
     Edit(ChangeMembers<u64, Peer>),
-    /// A joint membership, or one whose voters differ in one member.
+    /// A complete new membership: either a joint configuration, or one that adds or removes at most
+    /// one voter.
     AtOnce(Membership),
 }
 
-/// What a change of members is based on.
+/// The state on which a membership change is based.
 struct ChangeBase {
-    /// The id of the change before it.
+    /// The log id of the previous membership change.
     newest: Option<RaftLogId>,
-    /// Whether it needs etcd's form.
+    /// Whether the change must be written in etcd's format.
     is_mixed: bool,
 }
 
@@ -121,7 +123,7 @@ impl MembershipChanger {
         self.serialize(|base| self.make(base, change)).await
     }
 
-    /// Like `change`, for a change that is chosen once the earlier ones are applied.
+    /// Like `change`, but calls `choose` to select the change once all earlier changes are applied.
     pub async fn change_chosen(
         &self,
         choose: impl FnOnce() -> Option<Change>,
@@ -144,7 +146,7 @@ impl MembershipChanger {
         }
     }
 
-    /// Like `change`, for the entry that an etcd proposes. `translate` runs once the
+    /// Like `change`, but for an entry that an etcd member proposes. `translate` is called once all
     /// earlier changes are applied.
     pub async fn change_as_proposed(
         &self,
@@ -166,12 +168,14 @@ impl MembershipChanger {
         tokio::time::timeout(self.timeout, changing).await.unwrap_or(Err(late))
     }
 
-    /// Completes an unfinished change. The caller must hold `change_lock`.
+    /// Completes any unfinished change, and returns the base for the next one. The caller must hold
+    /// `change_lock`.
     async fn settle(&self) -> Result<ChangeBase, Error> {
         // The change is based on the members table, so first apply everything committed before.
         let index = self.leadership_check.read_index(&self.raft, None).await;
         let index = index.map_err(|ConsensusStopped| Error::Stopped)?.ok_or(Error::NotLeader)?;
-        // openraft counts from 0. Half the time leaves the caller some to ask another leader.
+        // openraft's indexes start at 0. Waiting for only half the timeout leaves the caller time
+        // to retry with another leader.
         let applied = self.raft.wait(Some(self.timeout / 2));
         let applied = applied.applied_index_at_least(index.checked_sub(1), "members").await;
         applied.map_err(|error| match error {
@@ -182,12 +186,14 @@ impl MembershipChanger {
             let is_mixed = self.peers.binaries().is_mixed();
             self.finish_change().await.map_err(|error| match error {
                 ProposeError::Unknown(Error::Stopped) => Error::Stopped,
-                // Only the outcome of the unfinished change is unknown, so the caller may ask again.
+                // Only the outcome of the earlier, unfinished change is unknown. The caller's own
+                // change was not proposed, so the caller may retry.
                 ProposeError::Unknown(_) => Error::NotLeader,
                 ProposeError::NotProposed(reason) => reason,
             })?;
             let newest = self.applied_membership_id().await?;
-            // If the last etcd has gone meanwhile, the addresses of `kelson readdress` are due now.
+            // If the last etcd has left in the meantime, repeat the loop, because the addresses
+            // from `kelson readdress` must now be written first.
             if is_mixed == self.peers.binaries().is_mixed() {
                 return Ok(ChangeBase { newest, is_mixed });
             }
@@ -202,7 +208,8 @@ impl MembershipChanger {
     ) -> Result<u64, ProposeError> {
         let (next, rows) = match translated.map_err(ProposeError::NotProposed)? {
             Payload::Membership(next, rows) => (next, rows),
-            // It changes nothing, but the etcd that has proposed it tells its client why.
+            // A rejected change has no effect, but it is still written, so that the etcd that
+            // proposed it can return the reason to its client.
             Payload::Commands(rejected) => {
                 let written = self.raft.client_write(rejected).await;
                 let written = written.map_err(|_| ProposeError::NotProposed(Error::NotLeader))?;
@@ -216,7 +223,7 @@ impl MembershipChanger {
         let is_update = |row: &Member| {
             next.get_node(&row.id).is_some_and(|peer| peer.peer_urls != row.peer_ur_ls)
         };
-        // openraft takes new URLs only in this way.
+        // openraft accepts new URLs only through `SetNodes`.
         let change = match members.iter().any(is_update) {
             true => {
                 let nodes = next.nodes().map(|(id, peer)| (*id, peer.clone()));
@@ -248,7 +255,7 @@ impl MembershipChanger {
                 if is_taken(&peer_urls, 0) {
                     return Err(Error::PeerUrlExists);
                 }
-                // A removed id counts as unknown, as it does for every other change.
+                // The id of a removed member is reported as not found, as for every other change.
                 if self.reader.removed_members().contains(&id) {
                     return Err(Error::MemberNotFound);
                 }
@@ -312,9 +319,9 @@ impl MembershipChanger {
         Some(ReplicatedLog { matched, last })
     }
 
-    /// Writes one log entry, or two if the voters change; the last one contains the change of the
-    /// members table. `newest` is the membership on which the change is based:
-    /// [`MembershipChanger::applied_membership_id`] must have returned it before the table was
+    /// Writes one log entry, or two if the voters change; the last entry contains the change of the
+    /// members table. `newest` is the membership on which the change is based. It must have been
+    /// obtained from [`MembershipChanger::applied_membership_id`] before the members table was
     /// read.
     ///
     /// # Errors
@@ -344,8 +351,9 @@ impl MembershipChanger {
         Ok(storage_log_id(&written).index)
     }
 
-    /// The first entry of a change of voters. openraft would skip it for a single voter, but then
-    /// one of two voters could remove the other without its consent.
+    /// Returns the joint configuration that is the first entry of a change of voters, or `None` if
+    /// the voters do not change. openraft would skip this entry when only one voter changes, but
+    /// then one of two voters could remove the other without its consent.
     async fn joint_membership(
         &self,
         change: &ChangeMembers<u64, Peer>,
@@ -363,7 +371,7 @@ impl MembershipChanger {
             return Ok(None);
         }
         let nodes: BTreeMap<_, _> = newest.nodes().map(|(id, node)| (*id, node.clone())).collect();
-        // openraft refuses the edit, too, if its result is invalid.
+        // An invalid membership can be ignored here, because openraft then refuses the edit itself.
         Ok(Membership::new(vec![old, new], nodes).ok())
     }
 
@@ -422,12 +430,12 @@ impl MembershipChanger {
         self.raft.with_raft_state(newest).await.map_err(|_| Error::Stopped)
     }
 
-    /// Log id of the newest membership in the log, once the members table includes it. A new leader
-    /// may not have applied that entry yet. A change based on the older row would undo an
-    /// acknowledged one.
+    /// Returns the log id of the newest membership in the log, once the members table includes it.
+    /// A new leader may not have applied that entry yet, and a change based on an outdated row
+    /// would undo an acknowledged change.
     ///
     /// # Errors
-    /// `NotLeader`, also for a leader that is removed. `Stopped`.
+    /// `NotLeader`, which a leader that has been removed returns too, or `Stopped`.
     pub(crate) async fn applied_membership_id(&self) -> Result<Option<RaftLogId>, Error> {
         let own = *self.raft.node_id();
         let is_member = move |state: &RaftState<TypeConfig>| {
@@ -435,8 +443,9 @@ impl MembershipChanger {
         };
         loop {
             let newest = self.newest_membership_id().await?;
-            // openraft lets a removed leader lead a little longer, but panics if it changes the
-            // membership. A removal after this check fails the precondition on `newest`.
+            // openraft keeps a removed leader in its role for a short time, but panics if that
+            // leader changes the membership. A removal after this check fails the precondition on
+            // `newest`.
             if !self.raft.with_raft_state(is_member).await.map_err(|_| Error::Stopped)? {
                 return Err(Error::NotLeader);
             }
@@ -464,7 +473,8 @@ impl MembershipChanger {
         (!old.is_empty()).then(|| (old.iter().flatten().copied().collect(), new.clone()))
     }
 
-    /// The addresses of `kelson readdress`, if one entry can bring them into the log.
+    /// The peer URLs set by `kelson readdress`, if they can all be written in one log entry. That
+    /// is not possible in a mixed cluster.
     fn addresses(&self) -> Option<PeerUrls> {
         self.peers.moved().peer_urls().filter(|_| !self.peers.binaries().is_mixed())
     }
@@ -546,8 +556,9 @@ impl MembershipChanger {
         }
     }
 
-    /// Makes a waiting member a voter. Its row may have changed or been removed while this waited
-    /// for `change_lock`.
+    /// Promotes a new member that has caught up to voter. The member is looked up under
+    /// `change_lock`, because its row may have been changed or removed during the wait for the
+    /// lock.
     async fn promote_waiting_voter(&self) -> Result<(), Error> {
         let _change_guard = self.change_lock.lock().await;
         self.finish_change().await?;

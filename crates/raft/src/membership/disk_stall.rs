@@ -1,6 +1,6 @@
-//! Watches for a stalled disk. The member serves beside it, also as the leader: a new term would make it
-//! wait for its vote to be saved. Once it cannot apply any more, it refuses requests, and `succession` looks
-//! for a better leader.
+//! Detects a stalled disk. The member continues to serve with a stalled disk, even as leader,
+//! because a new term would block it until its vote is saved. Once the member can no longer apply
+//! entries, it refuses requests, and `succession` looks for a better leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,10 +13,11 @@ use crate::core::progress::Progress;
 use crate::peers::Peers;
 use crate::storage::status::Status;
 
-/// How many election timeouts written entries may wait for the disk.
+/// The disk counts as stalled after this many election timeouts without progress.
 const STALL_ELECTION_TIMEOUTS: u32 = 2;
 
-/// The same until a member that cannot apply refuses requests.
+/// A member that cannot apply entries refuses requests after a stall of this many election
+/// timeouts.
 const EXHAUSTED_ELECTION_TIMEOUTS: u32 = 4;
 
 /// The last durable index and when it was reached, while later entries wait for the disk.
@@ -46,7 +47,7 @@ fn stall_duration(
     }
 }
 
-/// Watches the disk, and publishes its state in `DiskBacklog`.
+/// Monitors the disk, and publishes the disk's state in `DiskBacklog`.
 pub(crate) struct DiskStallMonitor {
     pub(crate) log: Log,
     pub(crate) progress: Arc<Progress>,
@@ -62,7 +63,8 @@ impl DiskStallMonitor {
         let [mut log, mut state, mut saturated, mut committed] = [None; 4];
         let progress = &self.progress;
         let disk = &progress.disk;
-        // Counted in steps, so that a pause of the process is no stall of its disk.
+        // `now` advances by a fixed step per tick, so that a pause of the process is not mistaken
+        // for a disk stall.
         let mut now = Instant::now();
         let mut ticker = progress.clock.ticker(self.election_timeout / 4);
         loop {
@@ -82,18 +84,20 @@ impl DiskStallMonitor {
                 goal(reader.is_writer_behind()),
                 now,
             );
-            // An entry may need the disk, for an old value or for a change of members.
+            // Applying an entry may also wait for the disk, to read an old value or to persist a
+            // membership change.
             let apply_stall =
                 stall_duration(&mut committed, progress.applied(), progress.committed(), now);
             let is_at_bound = disk.is_blocking()
                 || apply_stall >= self.election_timeout * STALL_ELECTION_TIMEOUTS
                 || disk.unsynced_bytes.load(Relaxed) > self.bytes_max
                 || reader.is_writer_behind();
-            // A full disk has errors of its own.
+            // A full disk is reported through other errors, so it does not count as exhausted.
             let is_full = || {
                 !self.log.can_grow() || reader.disk_space().is_some_and(|space| space.is_short())
             };
-            // A very slow disk finishes a sync now and then, and yet keeps the member at its bound.
+            // A very slow disk completes an occasional fsync, but still keeps the backlog at its
+            // limit.
             let is_saturated = disk.is_blocking()
                 && disk.unsynced_bytes.load(Relaxed) > self.bytes_max / 2
                 && (saturated.is_some() || log_stall >= self.election_timeout);
@@ -107,7 +111,7 @@ impl DiskStallMonitor {
                 && stall >= self.election_timeout * EXHAUSTED_ELECTION_TIMEOUTS
                 && !is_full();
             if waits || is_at_bound || progress.applied() < progress.committed() {
-                // A stalled log does not change, but it is not idle.
+                // The log does not change during a stall, so keep the tickers from going idle.
                 progress.clock.note_change();
             }
             self.publish(stall, is_exhausted);

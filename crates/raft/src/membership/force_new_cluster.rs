@@ -1,8 +1,8 @@
-//! `--force-new-cluster`: makes this member the only one of its cluster, for use when the other
-//! members are permanently lost. Before consensus starts, it appends one membership entry to the
-//! log. It removes nothing, so all acknowledged writes in this log survive; those that only the
-//! lost members had are lost. The entry begins a new epoch, and is applied before any other member
-//! is heard.
+//! `--force-new-cluster`: makes this member the only member of its cluster, for use when the other
+//! members are permanently lost. Before consensus starts, one membership entry is appended to the
+//! log. No entry is removed, so all acknowledged writes in this log survive; writes that only the
+//! lost members had are lost. The entry begins a new epoch, and is applied before any message from
+//! another member is handled.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +18,9 @@ use crate::core::error::StartError;
 use crate::core::types::{Commands, Entry, Membership, Payload, Peer, Vote, raft_log_id};
 use crate::storage::log_store::{memberships, run_durably};
 
-/// Appends the entry, and raises `vote` to its term. A member that is alone needs it too, because its files
-/// may be an old copy. Returns the index. Blocks until the entry is durable.
+/// Appends the membership entry that makes this member the only one, and raises `vote` to the
+/// entry's term. The entry is needed even if the member is already alone, because its files may be
+/// an old copy. Blocks until the entry is durable, and returns its index.
 ///
 /// # Errors
 /// The directory contains no member yet, or the log cannot be read or written.
@@ -52,8 +53,8 @@ pub fn make_sole_member(
         "forcing a new cluster of this member alone; discard the data of the others"
     );
     // This member's row may be missing or outdated in the state, because the entry with the new row
-    // is still to be applied. So take the URLs from the Raft membership, and from the flags only if
-    // it has none.
+    // may not be applied yet. So take the URLs from the Raft membership, and from the flags only if
+    // the membership has none.
     let moved = addresses.filter(|addresses| addresses.count_after(Some(newest)));
     let moved = moved.and_then(|addresses| addresses.peer_urls.get(&own)).cloned();
     let known = moved.or_else(|| Some(membership.get_node(&own)?.peer_urls.clone()));
@@ -74,7 +75,7 @@ pub fn make_sole_member(
     let log_id = raft_log_id(next).expect("the index is above 0");
     let entry = codec::encode_entry(&Entry { log_id, payload: Payload::Membership(sole, change) });
     *vote = Vote::new(next.term, own);
-    // The vote first, because no log may have an entry of a term above its vote.
+    // Save the vote first, because a log must never contain an entry of a term above its vote.
     run_durably(|done| log.save_vote(codec::encode_vote(vote), done))?;
     run_durably(|done| log.append(vec![entry], done))?;
     run_durably(|done| log.save_committed(next, done))?;

@@ -1,7 +1,8 @@
-//! Elects at once when the leader is gone: its stream of entries has ended and its peer port refuses
-//! connections, or its host does not answer (`leader_host`). Each voter checks that for itself before it
-//! grants a pre-vote, so one bad link moves no leader. No read trusts the lease that this ends, so a false
-//! alarm costs only an election.
+//! Starts an election immediately when the leader is gone: either its replication stream has ended
+//! and its peer port refuses connections, or its host does not respond (`leader_host`). Each voter
+//! verifies this itself before it grants a pre-vote, so a single bad link does not replace the
+//! leader. Reads do not rely on the leader lease that is ended early here, so a false alarm costs
+//! only an election.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -15,12 +16,14 @@ use openraft::raft::TransferLeaderRequest;
 use super::campaign::{Campaign, Signals, Streams};
 use crate::core::types::Vote;
 
-/// The slots of the voters are closer together by this factor than after a timeout.
+/// After a leader crash, the campaign slots of the voters are this many times closer together than
+/// after an election timeout.
 const SPEEDUP: u32 = 12;
-/// How often the leader is dialed after its stream has ended. A dying process may still accept.
+/// The number of connection attempts to the leader after its stream has ended. Several are needed,
+/// because a dying process may still accept connections.
 const DIALS: u32 = 5;
 
-/// A stream of entries from a leader, until it is dropped.
+/// A guard that counts a replication stream from a leader as open until the guard is dropped.
 pub(crate) struct OpenStream(Arc<Signals>, u64);
 
 impl Drop for OpenStream {
@@ -54,7 +57,9 @@ impl Campaign {
         }
     }
 
-    /// Whether to refuse a pre-vote in openraft's place, whose lease stays off for the rest of the term.
+    /// Whether a pre-vote must be refused because the leader is still alive. openraft cannot decide
+    /// this once its leader lease was ended early, because the lease stays disabled for the rest of
+    /// the term.
     pub(crate) async fn keeps_leader(&self) -> bool {
         self.wait_for_probe().await;
         !self.end_lease_if_gone().await
@@ -62,8 +67,9 @@ impl Campaign {
             && self.signals.unleased_term.load(SeqCst) == self.progress.voted_term()
     }
 
-    /// Waits for a sign of the leader or of its loss. The candidate may have lost it a heartbeat
-    /// earlier, and a refusal would cost it its slot.
+    /// Waits until a new message from the leader arrives or the leader is detected as lost. The
+    /// candidate may have detected the loss one heartbeat earlier than this member, and refusing
+    /// its pre-vote would waste its campaign slot.
     async fn wait_for_probe(&self) {
         let heard = || self.progress.heard_within(self.election_timeout);
         let Some(last) = heard() else { return };
@@ -90,12 +96,14 @@ impl Campaign {
         self.progress.since_leader_contact().is_some_and(|since| since < self.election_timeout)
     }
 
+    /// Ends the leader's lease on this member if the leader has crashed or its host is unreachable.
     /// Returns whether the leader is gone.
     async fn end_lease_if_gone(&self) -> bool {
         let vote = self.raft.server_metrics().borrow_watched().vote;
         let leader = vote.leader_id.voted_for;
         let term = vote.leader_id.term;
-        // A dial to a host that has vanished would only wait, and the verdict may come during one.
+        // Check the host before connecting, because a connection to an unreachable host would only
+        // time out, and again afterwards, because the probe may finish in the meantime.
         let has_vanished = || vote.committed && self.has_vanished(term);
         let is_gone = has_vanished() || self.has_crashed(&vote).await || has_vanished();
         if !is_gone {
@@ -118,7 +126,8 @@ impl Campaign {
                 "raft.node: {own:x} lost leader {leader:x} at term {term}"
             );
         }
-        // A transfer to the leader itself only ends its lease here.
+        // A leadership transfer that targets the leader itself has only one effect: it ends the
+        // leader's lease on this member.
         self.raft
             .handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None))
             .await
@@ -132,11 +141,13 @@ impl Campaign {
             let follows = vote.committed
                 && self.progress.voted_term() == term
                 && self.progress.leading_term() == 0;
-            // The stream of a former leader that is frozen stays open.
+            // Consider only the current leader's streams, because the stream of a frozen former
+            // leader stays open.
             let streams = self.signals.streams.lock().get(&leader).copied().unwrap_or_default();
             follows && self.has_lease() && streams.open == 0 && !streams.is_proxied
         };
-        // etcd's voters keep their lease.
+        // Voters that run etcd do not end the leader's lease early, so an early election is
+        // pointless in a mixed cluster.
         if !is_suspect() || self.peers.has_etcd() {
             return false;
         }

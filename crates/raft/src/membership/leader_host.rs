@@ -1,9 +1,11 @@
-//! Finds out whether the host of a silent leader has vanished, by opening TCP connections to its peer port.
-//! A kernel accepts them even for a process that is starved or frozen, so a busy leader is not taken for a
-//! lost one. They bypass the connector, whose name lookups and TLS handshakes may be slow.
+//! Detects whether the host of a silent leader has become unreachable, by opening TCP connections
+//! to its peer port. The kernel accepts connections even for a process that is starved or frozen,
+//! so a busy leader is not mistaken for a lost one. The connections bypass the connector, whose DNS
+//! lookups and TLS handshakes may be slow.
 //!
-//! Silence counts only at an address that has answered in this term, for a multiple of its round trip, and
-//! after the host of another voter has answered: otherwise the whole network may have a short outage.
+//! The host counts as unreachable only if the probed address has responded earlier in this term,
+//! has now been silent for a multiple of its round-trip time, and the host of another voter has
+//! responded. Without the last condition, the cause could be a short outage of the whole network.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -21,15 +23,18 @@ use super::campaign::Campaign;
 use crate::core::progress::Heard;
 use crate::storage::status::Status;
 
-/// Connections per probe. TCP repeats a lost packet only after a second, so each is a new attempt.
+/// The number of connection attempts per probe. TCP retransmits a lost SYN only after a second, so
+/// each retry opens a new connection.
 const DIALS: u32 = 6;
-/// The pause between two of them, and the shortest wait for the last, in parts of the election timeout.
+/// The election timeout divided by `DIAL_PAUSE_PART` is the pause between two connection attempts.
+/// Divided by `ANSWER_PART`, it is the minimum wait after the last attempt.
 const DIAL_PAUSE_PART: u32 = 125;
 const ANSWER_PART: u32 = 25;
-/// The wait for the last one on a long line.
+/// On a link with a high latency, the wait after the last connection attempt lasts this many round
+/// trips.
 const ROUND_TRIPS: u32 = 3;
-/// A round trip that lengthens this wait is measured again after so many election timeouts, because this
-/// process may only have been busy.
+/// A round-trip time that is long enough to extend the probe is measured again after this many
+/// election timeouts, because this process may just have been busy during the measurement.
 const MEASURE_ELECTION_TIMEOUTS: u32 = 3;
 
 /// Watches the host of each leader that this member follows.
@@ -47,7 +52,7 @@ enum Address {
     Member(u64),
 }
 
-/// Where the leader of a term has answered.
+/// The address at which the leader of a term has accepted a connection, and its round-trip time.
 struct Host {
     term: u64,
     address: Address,
@@ -75,9 +80,10 @@ impl LeaderHost {
                 }
                 continue;
             };
-            // A leader sends its next heartbeat when the last one is answered.
+            // Add the round trip, because a leader sends its next heartbeat only after the reply to
+            // the previous one.
             let left = (silence + host.round_trip).saturating_sub(heard.at.elapsed());
-            // Starting over with each heartbeat saves the wakeup by this timer.
+            // Restarting the timer at each heartbeat avoids a separate wakeup for the timer.
             let heartbeat = timeout(left, signals.heartbeat.notified()).await;
             if heartbeat.is_ok() && self.last_message() == Some(heard) {
                 continue;
@@ -109,8 +115,9 @@ impl LeaderHost {
         }
     }
 
-    /// The last message of the present leader, unless its peer URLs say nothing about its host or the
-    /// voters of etcd would keep its lease anyway.
+    /// Returns the last message from the current leader, or `None` if probing its host is
+    /// pointless: the leader is behind a proxy, or the cluster has etcd voters, which would keep
+    /// the leader's lease anyway.
     fn last_message(&self) -> Option<Heard> {
         let Campaign { progress, signals, peers, election_timeout, .. } = &self.campaign;
         let heard = progress.heard_within(*election_timeout)?;
@@ -179,14 +186,15 @@ impl LeaderHost {
         matches!(timeout(election_timeout / 2, attempts.next()).await, Ok(Some(())))
     }
 
-    /// Calls `report` if the host does not answer in time. Returns whether it has answered at all: a late
-    /// answer shows that the line has become longer.
+    /// Probes the host, and calls `report` if it does not respond in time. Returns whether the host
+    /// has responded at all: a late response shows that the latency has increased.
     async fn probe(&self, host: &mut Host, report: impl FnOnce()) -> bool {
         let election_timeout = self.campaign.election_timeout;
         let last_wait = (election_timeout / ANSWER_PART).max(host.round_trip * ROUND_TRIPS);
         let mut dials = FuturesUnordered::new();
         let mut answer = None;
-        // Each wait begins after its dial, so a pause of this process shortens none.
+        // Each timeout starts after its connection attempt, so a pause of this process cannot
+        // shorten it.
         for dial in 1..=DIALS {
             dials.push(self.dial(host.address));
             let wait = if dial < DIALS { election_timeout / DIAL_PAUSE_PART } else { last_wait };
@@ -197,7 +205,8 @@ impl LeaderHost {
         }
         if answer.is_none() {
             report();
-            // Before TCP repeats a packet, which would measure its timer and not the line.
+            // Stop waiting before TCP retransmits, or the result would measure the retransmission
+            // timer instead of the link's latency.
             let wait = (election_timeout / 2).min(Duration::from_millis(800));
             answer = timeout(wait, first_answer(&mut dials)).await.ok();
         }
@@ -208,7 +217,7 @@ impl LeaderHost {
         answer.is_some()
     }
 
-    /// Returns the round trip.
+    /// Opens a connection to `address`, and returns the round-trip time.
     async fn dial(&self, address: Address) -> io::Result<Duration> {
         let begun = Instant::now();
         match address {
@@ -219,8 +228,8 @@ impl LeaderHost {
     }
 }
 
-/// The first result that does not speak for a lost leader. An error of this machine, such as a lack of
-/// file descriptors, is one.
+/// Waits for the first connection result that does not indicate a lost leader: a success, or a
+/// local error such as a lack of file descriptors.
 async fn first_answer(
     dials: &mut (impl Stream<Item = io::Result<Duration>> + Unpin),
 ) -> io::Result<Duration> {

@@ -16,7 +16,7 @@ pub enum MemberChange {
     Add {
         /// The peer URLs of the new member.
         peer_urls: Vec<String>,
-        /// Whether it joins as a learner, without a vote until it is promoted.
+        /// Whether the new member joins as a learner, which has no vote until it is promoted.
         is_learner: bool,
     },
     /// Makes a learner a voter.
@@ -33,8 +33,8 @@ pub enum MemberChange {
 }
 
 impl MemberChange {
-    /// The message to the leader, and the id of the member concerned. The id of a new member is
-    /// computed here from the clock of the requesting member, as in etcd.
+    /// Returns the id of the affected member and the request for the leader. The id of a new member
+    /// is computed here from the clock of the requesting member, as in etcd.
     pub(crate) fn request(self) -> (u64, ChangeMembersRequest) {
         let (id, change) = match self {
             MemberChange::Add { peer_urls, is_learner } => {
@@ -52,7 +52,7 @@ impl MemberChange {
     }
 }
 
-/// Whether the members of this state show that the change has yet to be made.
+/// Whether the members table of `reader` shows that `change` has not been made yet.
 pub(crate) fn is_open(change: &ChangeMembersRequest, reader: &Reader) -> bool {
     let row = |id| reader.members().into_iter().find(|member| member.id == id);
     match &change.change {
@@ -63,9 +63,9 @@ pub(crate) fn is_open(change: &ChangeMembersRequest, reader: &Reader) -> bool {
     }
 }
 
-/// Whether a refusal only means that the change was already made. For a caller that repeats its
-/// request because the first outcome was unknown. Ids are never reused, so the change cannot be
-/// another caller's.
+/// Whether `refusal` only means that the change was already made. A caller checks this after
+/// retrying a request whose first outcome was unknown. Member ids are never reused, so the change
+/// cannot be another caller's.
 pub(crate) fn is_already_made(
     change: &ChangeMembersRequest,
     refusal: Error,

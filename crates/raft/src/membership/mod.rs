@@ -1,4 +1,5 @@
-//! The members of the cluster and their leader: elections, hand-overs and membership changes.
+//! The members of the cluster and their leader: elections, leadership transfers and membership
+//! changes.
 
 pub(crate) mod campaign;
 pub(crate) mod changes;

@@ -1,8 +1,9 @@
-//! Restarts a member whose log says that it is the only voter. It could become leader at once, but
-//! its data directory may be an old copy (a restored volume or machine) while the cluster now has
-//! other voters. So it first listens for a while and asks the members it knows. If a member that it
-//! never added knows this data directory, or one of its learners is a voter for the others, the
-//! directory is an old copy. This cannot be detected while no other member is reachable.
+//! Restarts a member that is the sole voter according to its log. The member could become leader
+//! immediately, but its data directory may be an old copy (a restored volume or machine) while the
+//! cluster now has other voters. So the member first waits for incoming requests, and queries the
+//! members that it has on record. The directory is an old copy if a member that this one never
+//! added has a record of it, or if other members list one of this member's learners as a voter. An
+//! old copy cannot be detected while no other member is reachable.
 
 use std::time::Duration;
 
@@ -16,11 +17,11 @@ use crate::membership::campaign::Campaign;
 use crate::peers::Peers;
 use crate::peers::describe::describe_or;
 
-/// The listening time consists of this many waits.
+/// The wait for other members is divided into this many sleeps.
 const STEPS: u32 = 10;
 
-/// Makes the only voter leader, unless its data directory proves to be an old copy. In that case
-/// this returns early. `rows` is the members table.
+/// Makes the sole voter leader, unless its data directory proves to be an old copy, in which case
+/// this function returns early. `rows` is the members table.
 ///
 /// # Errors
 /// Consensus has stopped.
@@ -34,13 +35,14 @@ pub(crate) async fn lead_unless_outdated(
     let learners = campaign.raft.with_raft_state(|state| {
         Vec::from_iter(state.membership_state.effective().membership().non_write_voter_ids())
     });
-    // The table may be older than the log. And Raft counts a new voter only once it has caught up.
+    // Keep only the members that are learners in both places. The members table may be older than
+    // the log, and Raft treats a new voter as a learner until it has caught up.
     let learners = learners.await.map_err(StartError::consensus)?;
     rows.retain(|row| row.is_learner && learners.contains(&row.id));
     let mut outdated = peers.fenced();
     let asking = ask_known_members(peers, adapter, config, &rows);
     tokio::select! {
-        // The sender lives as long as `peers`.
+        // The wait cannot fail, because the channel's sender lives as long as `peers`.
         _ = outdated.wait_for(|outdated| *outdated) => return Ok(()),
         () = listen(config.sole_voter_wait, asking) => {}
     }
@@ -51,8 +53,9 @@ pub(crate) async fn lead_unless_outdated(
     campaign.raft.trigger().elect(false).await.map_err(StartError::consensus)
 }
 
-/// Always waits for the whole time: a member that calls later may know more than one that answers.
-/// While the process is paused, no member can reach it, so a pause counts for one step at most.
+/// Runs `asking`, and always waits for the whole `time`, because a later incoming request may
+/// reveal more than the responses do. No member can reach a paused process, so a pause counts as
+/// one step at most.
 async fn listen(time: Duration, asking: impl Future<Output = ()>) {
     let listening = async {
         for _ in 0..STEPS {
@@ -62,8 +65,8 @@ async fn listen(time: Duration, asking: impl Future<Output = ()>) {
     tokio::join!(listening, asking);
 }
 
-/// Asks all members named in the flags and the members table for their view of the cluster. A
-/// member that has left long ago does not answer, so each one has a time limit.
+/// Asks all members named in the flags and the members table for their view of the cluster. Each
+/// request has a timeout, because a member that left long ago does not respond.
 async fn ask_known_members(
     peers: &Peers,
     adapter: &dyn PeerAdapter,
@@ -74,7 +77,8 @@ async fn ask_known_members(
     let questions = urls.map(|url| async move {
         let otherwise = adapter.describe(&config.connect, &url);
         if let Ok(description) = describe_or(&config.connect, &url, otherwise).await {
-            // Only a learner counts: a member that has left may belong to the cluster that was lost.
+            // Trust only the response of a learner: a member that has been removed may still belong
+            // to the cluster that was lost.
             let is_learner = |id| learners.iter().any(|row| row.id == id);
             let is_promoted = learners.iter().any(|row| row.peer_ur_ls.contains(&url))
                 && description.members.iter().any(|row| !row.is_learner && is_learner(row.id));

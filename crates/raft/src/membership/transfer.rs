@@ -1,4 +1,4 @@
-//! Passes leadership to another voter.
+//! Transfers leadership to another voter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,22 +14,22 @@ use crate::storage::status::Status;
 /// How long to wait for a transfer of leadership before requesting it again.
 const TRANSFER_RETRY: Duration = Duration::from_millis(30);
 
-/// What a transfer needs.
+/// Performs leadership transfers from this member.
 #[derive(Clone)]
 pub struct LeadershipTransfer {
-    /// openraft.
+    /// The handle to openraft.
     pub raft: Raft,
     /// The other members.
     pub peers: Peers,
     pub(crate) progress: Arc<Progress>,
-    /// Changes of leader, term and role.
+    /// Receives the changes of leader, term and role.
     pub status: watch::Receiver<Status>,
     /// How long a transfer may take.
     pub election_timeout: Duration,
 }
 
 impl LeadershipTransfer {
-    /// Waits until `target`, another voter, leads.
+    /// Transfers leadership to `target`, which must be another voter, and waits until it is leader.
     pub async fn to(&self, target: u64) -> Result<(), Error> {
         // Check first that the target answers: once the transfer has started, this member accepts
         // no entries until another member leads, and the transfer cannot be canceled.
@@ -40,15 +40,16 @@ impl LeadershipTransfer {
         let mut status = self.status.clone();
         tokio::spawn(self.clone().campaign_after_failure(self.progress.leading_term()));
         loop {
-            // The first call stops new entries. The target ignores these calls until it has all
-            // earlier entries.
+            // The first call makes the leader stop accepting new entries. The target ignores the
+            // request until it has all earlier entries, so the call is repeated.
             self.raft.trigger().transfer_leader(target).await.map_err(|_| Error::Stopped)?;
             let led = status.wait_for(|status| status.leader == Some(target));
             match tokio::time::timeout(TRANSFER_RETRY, led).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(_)) => return Err(Error::Stopped),
                 Err(_) if tokio::time::Instant::now() >= deadline => {
-                    // Beside a stalled disk, the status waits for the save of the new term.
+                    // With a stalled disk, the status does not show the new leader until the new
+                    // term is saved, so also check the last message received.
                     let heard = self.progress.heard_within(self.election_timeout);
                     let has_moved = heard.is_some_and(|heard| heard.leader == target);
                     return if has_moved { Ok(()) } else { Err(Error::TimeoutLeaderTransfer) };
@@ -58,8 +59,9 @@ impl LeadershipTransfer {
         }
     }
 
-    /// Ends a transfer that no election has ended once the other voters have had their slots. Only
-    /// openraft's own timer makes a leader campaign, so it runs until the term is over.
+    /// Recovers from a failed transfer. If this member is still leader of `term` after the other
+    /// voters have had their campaign slots, it campaigns itself. Only openraft's own election
+    /// timer makes a leader campaign, so that timer is enabled until the term is over.
     async fn campaign_after_failure(self, term: u64) {
         let is_stuck = || {
             term != 0 && self.progress.leading_term() == term && self.status.has_changed().is_ok()

@@ -1,5 +1,5 @@
-//! Gives up leadership when another member would lead better. `policy` decides; this file collects its
-//! evidence, and carries out the transfer.
+//! Transfers leadership when another member would be a better leader. `policy` makes the decision;
+//! this module collects the inputs for it and carries out the transfer.
 
 mod policy;
 #[cfg(test)]
@@ -24,24 +24,26 @@ use crate::requests::proposer::Proposer;
 /// Longest time between two decisions.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What the members say about each other in their probes.
+/// The reports that members exchange about each other in their periodic probes.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Opinions {
-    /// This member finds its leader much slower than the others.
+    /// Whether this member finds its leader much slower than the other members.
     pub complains: bool,
-    /// The members that say so about this one.
+    /// The members that report this member as a slow leader.
     pub complainants: BTreeSet<u64>,
-    /// The members that answer this one, but have not called it for [`Opinions::CALL_SILENCE`].
+    /// The members that respond to this member's RPCs, but have not sent it any RPC for
+    /// [`Opinions::CALL_SILENCE`].
     pub not_calling: BTreeSet<u64>,
-    /// The members that should lead only while no other can.
+    /// The members that should become leader only if no other member can.
     pub avoiding: BTreeSet<u64>,
     /// The members whose disk has stalled.
     pub stalled: BTreeSet<u64>,
 }
 
 impl Opinions {
-    /// Each member probes each other one once a second.
+    /// A member that has sent no RPC for this long is assumed to be unable to reach this member.
+    /// Each member normally probes every other member once a second.
     pub const CALL_SILENCE: Duration = policy::CALL_SILENCE;
 }
 
@@ -50,7 +52,7 @@ pub(crate) type OpinionSource = Box<dyn Fn() -> Opinions + Send + Sync>;
 pub(crate) struct Succession {
     transfer: LeadershipTransfer,
     proposer: Arc<Proposer>,
-    /// Locked until a move has ended, so that there is one at a time.
+    /// The lock is held until a transfer has ended, so that only one transfer runs at a time.
     policy: tokio::sync::Mutex<Policy>,
     pub(crate) opinions: Mutex<OpinionSource>,
     pub(crate) slow_leader_transfers: AtomicU64,
@@ -77,7 +79,8 @@ impl Succession {
         }
     }
 
-    /// Decides once, and returns when the move has ended, if there is one.
+    /// Evaluates the policy once. If the policy decides on a leadership transfer, waits until the
+    /// transfer has ended.
     pub(crate) async fn step(&self, is_stopping: bool) {
         let mut policy = self.policy.lock().await;
         let evidence = self.evidence(is_stopping).await;
@@ -166,7 +169,8 @@ impl Succession {
         }
     }
 
-    /// Tells that this member has made `target` the leader. The `reason` follows the word "because".
+    /// Logs the event that this member has transferred leadership to `target`. In the message,
+    /// `reason` follows the word "because".
     pub(crate) fn tell(&self, target: u64, reason: &str, cause: Option<EventCause>) {
         let reader = &self.transfer.peers.binaries().reader;
         let own = self.transfer.status.borrow().member_id;

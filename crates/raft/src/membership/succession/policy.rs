@@ -1,8 +1,9 @@
-//! Decides whether the leader hands over, and to whom. It has no clock and calls nobody.
+//! Decides whether the leader transfers its leadership, and to which voter. The policy reads no
+//! clock and does no I/O.
 //!
-//! Each move stops writes for a moment, and a failed one for an election timeout. So a reason to leave is
-//! not enough: the evidence must show that another voter would do better, and a move that has not helped is
-//! not repeated.
+//! Each transfer blocks writes for a moment, and a failed transfer blocks them for an election
+//! timeout. A problem on the leader is therefore not enough: the evidence must show that another
+//! voter would do better, and a transfer that has not helped is not repeated.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -11,32 +12,38 @@ use std::time::{Duration, Instant};
 use kelson_api::EventCause;
 
 pub(super) const CALL_SILENCE: Duration = Duration::from_secs(4);
-/// The former leader may be stopping, which it tells with its next answer to a probe.
+/// How long a new leader waits before a non-urgent transfer. The former leader may be shutting
+/// down, which it reports only in its next response to a probe.
 const SETTLE: Duration = Duration::from_secs(2);
-/// After a longer time between two decisions, the process was suspended and could take no calls.
+/// If more time than this passes between two decisions, the process was suspended and could not
+/// receive RPCs.
 const SUSPENSION: Duration = Duration::from_secs(2);
-/// How many election timeouts an open change of etcd's may wait for its commit.
+/// How many election timeouts a membership change by an etcd may stay uncommitted before the leader
+/// transfers leadership.
 const CHANGE_ELECTION_TIMEOUTS: u32 = 4;
 
-/// The pause after a move doubles from the first to the longest while its reason keeps coming back.
+/// The backoff after a transfer starts at `PAUSE_FIRST`, and doubles up to `PAUSE_MAX` while the
+/// same reason keeps recurring.
 const PAUSE_FIRST: Duration = Duration::from_secs(4);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// A move has helped if its reason stays away for this long. It is longer than the minute for which
-/// earlier versions complain about no second leader.
+/// A transfer counts as successful if its reason does not recur for this long. The time exceeds one
+/// minute, during which earlier versions do not report a second leader as slow.
 const PROBATION: Duration = Duration::from_secs(120);
-/// A member that leads so soon after its own complaint has replaced a slow leader.
+/// A member that becomes leader within this time after reporting its leader as slow is assumed to
+/// have replaced that slow leader.
 const COMPLAINT_LASTS: Duration = Duration::from_secs(5);
 
-/// Why a leader leaves, the most urgent first.
+/// The reasons for a leader to transfer its leadership, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Reason {
     Stop,
     StalledDisk,
-    /// etcd would step down, and a member that knows the change to be committed can then lead without the
-    /// former voters.
+    /// A membership change by an etcd remains uncommitted. An etcd leader would step down, and a
+    /// member that has seen the change committed can then lead without the former voters.
     OpenChange,
     FullDisk,
-    /// Members call each other over separate connections, so the leader's own calls may still succeed.
+    /// The other voters cannot reach the leader. Each direction uses its own connections, so the
+    /// leader's own RPCs may still succeed.
     Unreachable,
     Slow,
     Avoids,
@@ -74,14 +81,14 @@ impl Reason {
     }
 }
 
-/// What a member knows at one moment. A follower fills in only the first three fields.
+/// The inputs of the policy at one moment. A follower fills in only the first three fields.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Evidence {
     pub(super) term: u64,
     pub(super) is_leader: bool,
-    /// It finds its leader slow.
+    /// Whether this member, as a follower, reports its leader as slow.
     pub(super) complains: bool,
-    /// Their number, with this member unless it is being removed.
+    /// The number of voters, including this member unless it is being removed.
     pub(super) voters: usize,
     pub(super) others: Vec<Voter>,
     pub(super) last_index: u64,
@@ -89,30 +96,31 @@ pub(super) struct Evidence {
     pub(super) is_stopping: bool,
     pub(super) is_stuck: bool,
     pub(super) is_full: bool,
-    /// The applied index, while a change of members by an etcd is not applied.
+    /// The applied index, while a membership change by an etcd is waiting to be applied.
     pub(super) open_change: Option<u64>,
     pub(super) avoids: bool,
 }
 
-/// What the leader knows of another voter.
+/// The leader's view of another voter.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Voter {
     pub(super) id: u64,
     pub(super) answers: bool,
-    /// It has the log on disk up to here.
+    /// The index up to which the voter has the log on disk.
     pub(super) matched: u64,
     pub(super) complains: bool,
     pub(super) calls: bool,
     pub(super) avoids: bool,
     pub(super) is_stalled: bool,
-    /// Known only while the leader's own disk is full.
+    /// Whether the voter has free disk space. The leader queries this only while its own disk is
+    /// full.
     pub(super) has_space: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Move {
     pub(super) reason: Reason,
-    /// The best first, and never empty.
+    /// The voters to transfer leadership to, the best first. Never empty.
     pub(super) targets: Vec<u64>,
 }
 
@@ -120,18 +128,21 @@ pub(super) struct Policy {
     election_timeout: Duration,
     tenure: Option<Tenure>,
     complained: Option<Instant>,
-    /// Until then, slowness follows the role: this member has replaced a slow leader.
+    /// Set after this member has replaced a slow leader. Until this time, reports that this member
+    /// is slow too are attributed to the load of being leader, and cause no transfer.
     probation_ends: Option<Instant>,
     last_moves: BTreeMap<Reason, LastMove>,
 }
 
-/// A time in which this member has led and run without a break.
+/// A period in which this member has been leader and its process has run without interruption.
 struct Tenure {
     term: u64,
     since: Instant,
-    /// The oldest first. Only the first is older than an election timeout.
+    /// Recent log positions, the oldest first. Only the first can be older than an election
+    /// timeout.
     positions: VecDeque<Position>,
-    /// The applied index of `Evidence::open_change`, and since when it stands.
+    /// The applied index from `Evidence::open_change`, and the time since which it has not
+    /// advanced.
     open_change: Option<(u64, Instant)>,
 }
 
@@ -172,7 +183,8 @@ impl Policy {
         Self { election_timeout, tenure: None, complained: None, probation_ends: None, last_moves }
     }
 
-    /// Call it several times per election timeout, also on a follower. The caller must attempt the move.
+    /// Decides whether to transfer leadership. Call this several times per election timeout, on
+    /// followers too. The caller must attempt the returned transfer.
     pub(super) fn decide(&mut self, evidence: &Evidence, now: Instant) -> Option<Move> {
         self.observe(evidence, now);
         let tenure = self.tenure.as_ref()?;
@@ -230,7 +242,8 @@ impl Policy {
         self.probation_ends.is_some_and(|end| now < end)
     }
 
-    /// The voters that would lead better. `None` if the reason does not hold.
+    /// Returns the voters that would be better leaders with regard to `reason`, or `None` if the
+    /// reason does not apply.
     fn better_voters(
         &self,
         reason: Reason,
@@ -242,12 +255,14 @@ impl Policy {
             holds.then(|| evidence.others.iter().copied().filter(is_better).collect())
         };
         let is_settled = now - tenure.since >= SETTLE;
-        // A target takes over only once it has the whole log, and writes wait until then.
+        // Targets must have reached a recent position: a target takes over only once it has the
+        // whole log, and writes are blocked until then.
         let recent = || tenure.position(self.election_timeout / 5, now);
         match reason {
             Reason::Stop => those(evidence.is_stopping, &|_| true),
             Reason::StalledDisk => {
-                // Without this member's disk, the next leader needs a quorum of the others.
+                // This member's disk is stalled, so the next leader needs a quorum among the other
+                // voters.
                 let waiting = tenure.position(self.election_timeout, now)?.last_index;
                 let keeps_up = |it: &Voter| it.answers && !it.is_stalled && it.matched >= waiting;
                 those(evidence.is_stuck && evidence.are_majority(keeps_up), &keeps_up)
@@ -267,7 +282,8 @@ impl Policy {
                 those(holds, &|it| it.matched >= committed)
             }
             Reason::Slow => {
-                // On slow disks, the election would cost more than this leader does.
+                // Require recent entries to be committed: if the disks are slow, the election would
+                // cost more than keeping the slow leader.
                 let written = recent()?.last_index;
                 let holds = evidence.is_slow()
                     && is_settled

@@ -9,7 +9,7 @@ struct Leader {
     policy: Policy,
     evidence: Evidence,
     now: Instant,
-    /// The voters that acknowledge nothing.
+    /// The voters that acknowledge no new entries.
     lagging: Vec<u64>,
 }
 
@@ -44,7 +44,8 @@ impl Leader {
         self.evidence.others.iter_mut().for_each(change);
     }
 
-    /// The moves within so many seconds, each with its second. None of them succeeds.
+    /// Advances the time by `seconds`, and returns the transfers that the policy decides on, each
+    /// with the second in which it was decided. None of the transfers succeeds.
     fn moves(&mut self, seconds: u32) -> Vec<(u32, Move)> {
         let mut moves = Vec::new();
         for tick in 0..4 * seconds {
