@@ -1,4 +1,4 @@
-//! How much room the disks of the members have.
+//! Queries the free disk space of the members.
 
 use super::Node;
 
@@ -13,7 +13,8 @@ impl Node {
         self.inner.proposer.disk_room(&self.inner.reader)
     }
 
-    /// Asks another member for the same. `None` if it does not answer.
+    /// Asks another member for its [`Node::disk_room`]. Returns `None` if the member does not
+    /// respond.
     pub async fn member_disk_room(&self, member: u64) -> Option<u64> {
         let link = self.inner.peers.link(member);
         let answer = link.describe(self.inner.election_timeout / 2).await?;

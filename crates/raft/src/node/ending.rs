@@ -1,4 +1,4 @@
-//! Why a running member cannot go on.
+//! The reasons why a running member cannot continue.
 
 use std::sync::Arc;
 
@@ -8,19 +8,21 @@ use crate::core::config::NodeConfig;
 use crate::hooks::PendingFiles;
 use crate::storage::log_store::WriteBarrier;
 
-/// The result of a member that has ended by itself.
+/// The reason why a member has stopped without being asked to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// The cluster has removed it.
+    /// The member was removed from the cluster.
     Removed,
-    /// Its data are an old copy, or lost: see `Node::outdated_error`.
+    /// The member's data is an old copy or was lost; see `Node::outdated_error`.
     Outdated,
-    /// It was made from the files of an etcd, and its cluster now needs it. It writes nothing until
-    /// the process starts again, which moves etcd's files aside. It needs no shutdown before that.
+    /// The member was started from the files of an etcd, and now has a vote or an entry to write.
+    /// It writes nothing until the process is restarted, which moves etcd's files aside. No
+    /// shutdown is needed before the restart.
     Restart,
 }
 
-/// A member that runs beside the files of an etcd, until its cluster needs it.
+/// The state of a member that runs with etcd's files still in place, until it first has a vote or
+/// an entry to write.
 pub(super) struct Waiting {
     pub(super) barrier: Arc<WriteBarrier>,
     takeover: Mutex<Option<Box<dyn PendingFiles>>>,
@@ -33,7 +35,8 @@ impl Waiting {
         Self { barrier: Arc::default(), takeover: Mutex::new(Some(takeover)), before_restart }
     }
 
-    /// Waits until a waiting member has a vote or an entry to write. For any other it never returns.
+    /// Waits until the member has a vote or an entry to write. Never returns if `waiting` is
+    /// `None`.
     pub(super) async fn needed(waiting: Option<&Self>) {
         match waiting {
             Some(waiting) => waiting.barrier.needed().await,

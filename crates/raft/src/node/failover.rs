@@ -1,4 +1,5 @@
-//! What the server sees and sets of the handling of slow disks, scarce CPU and lost leaders.
+//! The server's interface for observing and configuring how the member handles slow disks, CPU
+//! shortage and lost leaders.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,23 +17,23 @@ use crate::membership::succession::Opinions;
 use crate::storage::log_store::READ_CHUNK_BYTES;
 use crate::storage::status::quorum_acknowledged;
 
-/// The state of this member's disk, and counters since its start.
+/// The state of this member's disk, and failover counters since the member started.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct FailoverState {
-    /// Payload of the log entries that wait for a sync.
+    /// The payload bytes of the log entries that are waiting for an fsync.
     pub unsynced_bytes: u64,
-    /// For how long the disk has finished nothing although work waits.
+    /// How long the disk has completed no operation although work is pending.
     pub disk_stall: Duration,
-    /// The member refuses requests until its disk responds.
+    /// Whether the member refuses requests until its disk responds again.
     pub refuses_requests: bool,
     /// See [`Node::set_group_commit`].
     pub group_commit: bool,
-    /// Commands that were lost with a leader and proposed again.
+    /// The number of commands that were lost in a leader failure and proposed again.
     pub proposals_retried: u64,
-    /// Leaders that were found to have no process.
+    /// The number of leaders whose process was detected as crashed.
     pub leader_crashes: u64,
-    /// How often this member has handed over because it was slow.
+    /// How often this member has transferred leadership because it was slow.
     pub slow_leader_transfers: u64,
     /// How often this member, as the leader, was more than an interval late with its heartbeats.
     pub late_heartbeats: u64,
@@ -54,36 +55,40 @@ impl Node {
         }
     }
 
-    /// Whether concurrent writes may wait a few milliseconds to share a round of replication, which saves CPU.
+    /// Sets whether concurrent writes may wait a few milliseconds to share a replication round,
+    /// which saves CPU.
     pub fn set_group_commit(&self, is_enabled: bool) {
         self.inner.proposer.group.is_enabled.store(is_enabled, Relaxed);
     }
 
-    /// Sets where this member learns what the members say about each other. It asks several times a second.
+    /// Sets the function that supplies the members' reports about each other. The function is
+    /// called several times a second.
     pub fn set_opinions(&self, source: impl Fn() -> Opinions + Send + Sync + 'static) {
         *self.inner.succession.opinions.lock() = Box::new(source);
     }
 
-    /// Prepares the stop of this member: it hands over if it leads, and avoids leadership from now on.
+    /// Prepares this member for shutdown: transfers leadership if it is leader, and avoids
+    /// leadership from now on.
     pub async fn resign(&self) {
         self.avoid_leadership();
         self.inner.succession.step(true).await;
     }
 
-    /// Records the event that this member has made `target` the leader. The `reason` follows the word
-    /// "because".
+    /// Logs the event that this member has transferred leadership to `target`. In the message,
+    /// `reason` follows the word "because".
     pub fn tell_hand_over(&self, target: u64, reason: &str) {
         self.inner.succession.tell(target, reason, None);
     }
 
-    /// When this member has sent the last message that a quorum has acknowledged to it as the leader. No other
-    /// member had been elected by then.
+    /// The time at which this member, as leader, sent the last message that a quorum has
+    /// acknowledged. No other member had been elected by that time.
     pub fn quorum_acknowledged(&self) -> Option<Instant> {
         let Inner { raft, progress, .. } = &*self.inner;
         quorum_acknowledged(raft, progress)
     }
 
-    /// The leader, even if this member's disk keeps it from following. For requests that need no disk.
+    /// Returns the current leader, even if a stalled disk prevents this member from saving the
+    /// leader's term. Use this for requests that do not need the local disk.
     pub fn heard_leader(&self) -> Option<u64> {
         let status = self.status();
         let heard = self.inner.progress.heard_within(self.inner.election_timeout);
@@ -95,8 +100,9 @@ impl Node {
         }
     }
 
-    /// The ids of the leases that the entries after `from` up to `to` grant. `None` if the log does not
-    /// have them, or if a third term lies between the two. Blocks while it reads.
+    /// Returns the ids of the leases that are granted by the entries after `from`, up to and
+    /// including `to`. Returns `None` if the log does not contain these entries, or if any of them
+    /// belongs to neither the term of `from` nor that of `to`. Blocks while it reads the log.
     pub fn leases_granted_between(&self, from: LogId, to: LogId) -> Option<HashSet<i64>> {
         let log = &self.inner.log;
         if from.index > to.index || log.id_at(from.index) != Some(from) && log.purged() != from {
@@ -126,13 +132,14 @@ impl Node {
         Some(granted)
     }
 
-    /// From now on, this member campaigns after the others, and hands over if it leads.
+    /// Makes this member avoid leadership from now on: it campaigns later than the other members,
+    /// and transfers leadership if it is leader.
     pub fn avoid_leadership(&self) {
         self.inner.progress.avoids_leadership.store(true, Relaxed);
     }
 
-    /// Tells the others that they reach this member through a proxy. They then wait for the election
-    /// timeout if its peer URLs refuse connections.
+    /// Announces to the other members that they reach this member through a proxy. If its peer URLs
+    /// refuse connections, they then wait for the election timeout instead of assuming a crash.
     pub fn announce_proxy(&self) {
         self.inner.progress.is_proxied.store(true, Relaxed);
     }

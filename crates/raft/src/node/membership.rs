@@ -1,4 +1,4 @@
-//! Changes of the members and of the leader.
+//! The methods of `Node` for membership changes and leadership transfers.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ impl Node {
     pub async fn change_members(&self, change: MemberChange) -> Result<u64, ProposeError> {
         let inner = &self.inner;
         let removes_itself = change == MemberChange::Remove(inner.member_id);
-        // Until the log has the addresses of `kelson readdress`, the members that run etcd may reach
-        // each other only through this one.
+        // Until the log contains the addresses from `kelson readdress`, the members that run etcd
+        // may be able to reach each other only through this member.
         if removes_itself && inner.peers.binaries().is_mixed() && inner.peers.moved().is_under_way()
         {
             return Err(ProposeError::NotProposed(Error::UnhealthyCluster));
@@ -32,7 +32,8 @@ impl Node {
         let mut status = inner.status.clone();
         let mut may_be_made = false;
         if status.borrow().leader.is_some_and(|leader| leader != inner.member_id) {
-            // A follower may lack the same change of an earlier caller, and would take it for this one.
+            // Catch up first. A follower may not have applied an identical change by an earlier
+            // caller, and would later mistake that change for this one.
             let _else_the_leader_decides =
                 tokio::time::timeout(inner.election_timeout, self.read_barrier()).await;
         }
@@ -44,9 +45,11 @@ impl Node {
             };
             let result = match leader {
                 Some(leader) if !is_leader => {
-                    // A proxy may repeat the call, and bring the refusal of the second copy.
+                    // A proxy may retry the RPC, and return the refusal of the duplicate although
+                    // the first attempt succeeded.
                     may_be_made |= is_open;
-                    // A leader whose disk hangs does not answer, although another one has taken over.
+                    // Stop waiting when another leader takes over, because a leader whose disk
+                    // hangs never responds.
                     let mut later = inner.status.clone();
                     tokio::select! {
                         biased;
@@ -61,8 +64,8 @@ impl Node {
             match result {
                 // The change was not made: the leader has changed, or there is none.
                 Err(ProposeError::NotProposed(Error::NotLeader)) => {}
-                // The change may be made, completely or in part. The next leader completes it, so
-                // ask again.
+                // The change may have been made, completely or in part. The next leader completes
+                // it, so retry.
                 Err(ProposeError::Unknown(reason)) if reason != Error::Stopped => {
                     may_be_made = true;
                 }
@@ -84,7 +87,7 @@ impl Node {
             if tokio::time::Instant::now() >= deadline {
                 return Err(ProposeError::Unknown(Error::Timeout));
             }
-            // The sender lives as long as consensus.
+            // The status channel closes only when consensus has stopped.
             if let Ok(Err(_)) = status_change.await {
                 return Err(ProposeError::Unknown(Error::Stopped));
             }

@@ -1,6 +1,6 @@
-//! A running member, as the server sees it. [`Node`] starts consensus and its background tasks and
-//! passes each call to the module that implements it. This file has the life of a member, and each
-//! other one has the calls for one job of the server.
+//! The server's interface to a running member. [`Node`] starts consensus and its background tasks,
+//! and delegates each method to the module that implements it. This file covers the member's
+//! lifecycle; each other file in this directory has the methods for one concern of the server.
 
 mod disk;
 mod ending;
@@ -90,9 +90,9 @@ struct Inner {
     identity: Identity,
     member_id: u64,
     storage_uuid: [u8; 16],
-    /// Only while the data still belong to etcd.
+    /// Set only while the data directory still belongs to etcd.
     waiting: Option<Waiting>,
-    /// The second log that the member had at its start, and the task that keeps it.
+    /// The second log, if the member had one at startup, and the task that maintains it.
     second_log: Option<(Arc<dyn SecondLog>, JoinHandle<()>)>,
     /// Holds the lock on the data directory. The `consensus_watch` task holds another reference.
     data_dir: Mutex<Option<Arc<DataDir>>>,
@@ -139,7 +139,7 @@ impl Node {
         }
     }
 
-    /// Waits until this member cannot go on, and says why.
+    /// Waits until this member cannot continue, and returns the reason.
     ///
     /// # Cancel safety
     /// Safe.
@@ -157,25 +157,25 @@ impl Node {
         ending
     }
 
-    /// Becomes true when this member learns that it was permanently removed from the cluster. It
-    /// should then stop.
+    /// Returns a watch that becomes true when this member learns that it was permanently removed
+    /// from the cluster. The member should then stop.
     pub fn removed(&self) -> watch::Receiver<bool> {
         self.inner.peers.removed().subscribe()
     }
 
-    /// Becomes true when this member is fenced, because its data directory is an old copy or has been
-    /// emptied. It must then stop.
+    /// Returns a watch that becomes true when this member is fenced, because its data directory is
+    /// an old copy or has been emptied. The member must then stop.
     pub fn outdated(&self) -> watch::Receiver<bool> {
         self.inner.peers.fenced()
     }
 
-    /// The reason to stop, once [`Self::outdated`] is true.
+    /// The error that explains why the member must stop, once [`Self::outdated`] is true.
     pub fn outdated_error(&self) -> StartError {
         self.inner.peers.fence_error()
     }
 
-    /// Whether this member was made from the files of an etcd, and waits for a leader or an election.
-    /// It then ends with [`Ending::Restart`].
+    /// Whether this member was started from the files of an etcd, and is waiting for a leader or an
+    /// election. When either occurs, the member ends with [`Ending::Restart`].
     pub fn waits_for_majority(&self) -> bool {
         self.inner.waiting.is_some()
     }
@@ -186,7 +186,7 @@ impl Node {
         self.inner.storage_uuid
     }
 
-    /// The locked data directory, until the shutdown.
+    /// The locked data directory; `None` after shutdown.
     pub fn data_dir(&self) -> Option<Arc<DataDir>> {
         self.inner.data_dir.lock().clone()
     }

@@ -1,4 +1,4 @@
-//! What a member gets at its start: its open files, and the hooks of a migration.
+//! The inputs for starting a member: its open files, and the hooks for a migration.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,11 +24,11 @@ use crate::storage::waiters::Waiters;
 
 /// A member that is ready for consensus.
 pub struct Opened {
-    /// Its log and its state.
+    /// The member's log and state.
     pub files: OpenedFiles,
-    /// Only if no leader has written to the log yet, and the members are known.
+    /// Set only if no leader has written to the log yet, and the members of the cluster are known.
     pub first_start: Option<FirstStart>,
-    /// Whether this start has made it the only member of its cluster.
+    /// Whether this startup has forced a new cluster with this member as its only member.
     pub is_forced: bool,
 }
 
@@ -38,9 +38,9 @@ pub struct OpenedFiles {
     pub data_dir: Arc<DataDir>,
     /// The log.
     pub log: Log,
-    /// The vote in the log.
+    /// The vote that is saved in the log.
     pub vote: Vote,
-    /// The state, with all entries that are known to be committed.
+    /// The state, to which all entries that are known to be committed have been applied.
     pub store: Store,
     /// Read access to the state.
     pub reader: Reader,
@@ -50,35 +50,37 @@ pub struct OpenedFiles {
     pub began_empty: bool,
     /// The memberships in the state and in the log after it, in order, with their log ids.
     pub memberships: Vec<(LogId, Membership)>,
-    /// The index of the last change of members by an etcd that is not applied; 0 = none.
+    /// The index of the last unapplied membership change by an etcd; 0 if there is none.
     pub last_etcd_change: u64,
     /// Where the members can be reached, if `kelson readdress` was used.
     pub addresses: Option<Addresses>,
 }
 
-/// What a member with an empty data directory starts with.
+/// The initial configuration of a member that starts with an empty data directory.
 pub struct FirstStart {
     /// The ids of the cluster and of this member.
     pub identity: Identity,
     /// The known members of the cluster: the initial ones, or those that a running member reported.
     pub members: BTreeMap<u64, Peer>,
-    /// Whether the member founds the cluster, so that its log has the first entry.
+    /// Whether the member bootstraps the cluster, in which case its log already contains the first
+    /// entry.
     pub is_founder: bool,
 }
 
-/// The [hooks](crate::hooks) of one member. The functions make theirs once the parts that they need exist.
+/// The [hooks](crate::hooks) of one member. The function fields are factories, which are called
+/// once the components that their hook needs exist.
 pub struct Hooks {
-    /// Only in a rollback window.
+    /// The copy of the log in etcd's format. Set only during a rollback window.
     pub second_log: Option<Arc<dyn SecondLog>>,
-    /// Only while the data still belong to etcd.
+    /// The files of etcd. Set only while the data directory still belongs to etcd.
     pub pending_files: Option<Box<dyn PendingFiles>>,
-    /// Used only while the cluster is mixed.
+    /// Builds the log entry for a command. Used only while some member may run etcd.
     pub entry_of: EntryOf,
-    /// Gets the id of this member.
+    /// Creates the quorum rule. The first argument is the id of this member.
     pub quorum_rule: fn(u64, Log, Peers) -> Arc<dyn QuorumRule>,
-    /// Gets `--max-learners`.
+    /// Creates the rule for membership changes. The last argument is `--max-learners`.
     pub change_rule: fn(LeadershipTransfer, Log, usize) -> Box<dyn ChangeRule>,
-    /// Starts the adapter's tasks.
+    /// Creates the peer adapter and starts its tasks.
     pub peer_adapter: fn(Parts) -> Arc<dyn PeerAdapter>,
 }
 
@@ -88,7 +90,7 @@ pub struct Parts {
     pub identity: Identity,
     /// `--initial-advertise-peer-urls`.
     pub peer_urls: Vec<String>,
-    /// openraft.
+    /// The handle to openraft.
     pub raft: Raft,
     /// The log.
     pub log: Log,
@@ -96,21 +98,21 @@ pub struct Parts {
     pub reader: Reader,
     /// The other members.
     pub peers: Peers,
-    /// The positions in the log.
+    /// This member's log positions, terms and voters.
     pub progress: Arc<Progress>,
-    /// Changes of leader, term and role.
+    /// Receives the changes of leader, term and role.
     pub status: watch::Receiver<Status>,
-    /// Brings commands into the log.
+    /// Proposes commands to the log.
     pub proposer: Arc<Proposer>,
-    /// The callers that wait for their commands.
+    /// The callers that are waiting for the results of their commands.
     pub waiters: Arc<Waiters>,
-    /// Calls the leader.
+    /// Forwards requests to the leader.
     pub forwarder: Forwarder,
     /// Asks a quorum whether this member still leads.
     pub leadership_check: Arc<LeadershipCheck>,
-    /// Changes the members.
+    /// Performs membership changes.
     pub membership_changer: Arc<MembershipChanger>,
-    /// The snapshots that are sent and received.
+    /// The outgoing and incoming snapshot transfers.
     pub transfers: Transfers,
     /// `--election-timeout`.
     pub election_timeout: Duration,

@@ -1,5 +1,5 @@
-//! Starts the parts of a member in order, each with those before it: the state, consensus, the ways
-//! of requests, changes of members, the peer adapter, and the housekeeping.
+//! Starts the components of a member in dependency order: the state, consensus, the handling of
+//! writes and reads, membership changes, the peer adapter, and the housekeeping tasks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -105,7 +105,7 @@ pub(super) async fn start(
     })
 }
 
-/// What a member has before consensus runs.
+/// The components of a member that exist before consensus starts.
 struct Base<'a> {
     config: &'a NodeConfig,
     hooks: Hooks,
@@ -131,7 +131,7 @@ struct Consensus {
     watch: JoinHandle<()>,
 }
 
-/// The ways of writes and linearizable reads to the leader.
+/// The components that pass writes and linearizable reads to the leader.
 struct Requests {
     proposer: Arc<Proposer>,
     forwarder: Forwarder,
@@ -174,8 +174,8 @@ impl<'a> Base<'a> {
             progress.clone(),
             moved,
         );
-        // Include members that have left since: the state learns of them only when the log is
-        // applied.
+        // Include members that have been removed since, because the state has no record of them
+        // until the log is applied.
         let in_log = files.memberships.iter().flat_map(|(_, membership)| membership.nodes());
         let in_cluster = first_start.iter().flat_map(|first_start| &first_start.members);
         for (id, peer) in in_log.chain(in_cluster) {
@@ -415,7 +415,8 @@ async fn abort_when_consensus_ends(
 ) {
     while status.changed().await.is_ok() {}
     if !stopping.load(Ordering::SeqCst) {
-        // Dropping the runtime also ends consensus, but then it stops this task at its next await.
+        // Dropping the runtime also ends consensus. In that case this task is canceled at this
+        // await, and does not abort the process.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     if stopping.load(Ordering::SeqCst) {

@@ -1,4 +1,4 @@
-//! What the peer listeners, and the server's own calls to other members, need.
+//! The methods of `Node` for the peer listeners and for the server's own RPCs to other members.
 
 use futures::future::BoxFuture;
 use kelson_api::peer::donor_server::DonorServer;
@@ -62,34 +62,35 @@ impl Node {
         peers.members().into_iter().flat_map(urls_of).collect()
     }
 
-    /// What opens the connections to other members.
+    /// The connector that opens the connections to other members.
     pub fn connector(&self) -> &PeerConnector {
         self.inner.peers.connector()
     }
 
-    /// Keeps the other connections to a member open, so that a failover needs no new one. Returns when one of
-    /// them has broken.
+    /// Keeps the replication and snapshot connections to a member open, so that a failover does not
+    /// have to open new ones. Returns when one of the connections breaks.
     pub fn hold_connections(&self, member: u64) -> BoxFuture<'static, ()> {
         let link = self.inner.peers.link(member);
         Box::pin(async move { link.hold_connections().await })
     }
 
-    /// Checks a refused call over [`Node::peer_channel`] for the notice that this member was
-    /// removed from the cluster. A removed learner needs this: it never asks for votes, and no
-    /// leader contacts it. A restored member ignores the notice of a member from before the restore.
+    /// Checks whether the error of an RPC over [`Node::peer_channel`] reports that this member was
+    /// removed from the cluster. A removed learner depends on this check, because it never requests
+    /// votes and no leader contacts it. A restored member ignores such a notice from a member of
+    /// the cluster from before the restore.
     pub fn check_refusal(&self, member: u64, status: &tonic::Status) {
         self.inner.peers.check_refusal(Some(member), status);
     }
 
-    /// A request over [`Node::peer_channel`] that tells its receiver that the cluster has removed
-    /// it, so that it stops. A member that misses this request learns of its removal from the next
-    /// call it makes.
+    /// Builds a request for [`Node::peer_channel`] that notifies its receiver of its removal from
+    /// the cluster, so that the receiver stops. A member that misses this request learns of its
+    /// removal from the next RPC that it sends.
     pub fn removal_notice<T>(message: T) -> tonic::Request<T> {
         Peers::removal_notice(message)
     }
 
-    /// Returns the sender of a call on a peer listener. The call may also carry the notice that
-    /// this member was removed.
+    /// Checks an RPC that arrived on a peer listener, and returns the id of its sender. The RPC may
+    /// also carry the notice that this member was removed.
     ///
     /// # Errors
     /// `FailedPrecondition` or `InvalidArgument`: the sender is not a member that may call this
@@ -98,8 +99,8 @@ impl Node {
         self.inner.peers.check_sender(metadata)
     }
 
-    /// Since when another member has answered every call. `None` if the last call to it failed or
-    /// it was never called.
+    /// The time since which `member` has responded to every RPC. Returns `None` if the last RPC to
+    /// it failed or none was ever sent.
     pub fn active_since(&self, member: u64) -> Option<std::time::Instant> {
         self.inner.peers.active_since(member)
     }
@@ -115,20 +116,20 @@ impl Node {
         self.inner.peers.binaries().is_mixed()
     }
 
-    /// Whether the log says that a member runs etcd or is about to, or leaves that open. The answer does
-    /// not depend on whether the member replies.
+    /// Whether `member` runs etcd, is about to, or may do so according to the log. The result does
+    /// not depend on whether the member is reachable.
     pub fn may_run_etcd(&self, member: u64) -> bool {
         self.inner.peers.binaries().may_run_etcd(member)
     }
 
-    /// Whether an etcd is connected in this member's place now, so that calls go to it. For an etcd that
-    /// is down, ask [`Node::may_run_etcd`].
+    /// Whether `member` is currently connected as an etcd, so that RPCs to it go through the etcd
+    /// adapter. To include an etcd that is down, use [`Node::may_run_etcd`].
     pub fn runs_etcd(&self, member: u64) -> bool {
         self.inner.peers.link_to_etcd(member).is_some()
     }
 
-    /// Answers a request of an etcd for a path that begins with `/raft`. Serve it on the peer listeners
-    /// only.
+    /// Handles an HTTP request from an etcd member for a path that begins with `/raft`. Serve these
+    /// paths on the peer listeners only.
     pub async fn answer_etcd(&self, request: http::Request<Body>) -> http::Response<Body> {
         self.inner.adapter.clone().answer(request).await
     }

@@ -1,5 +1,5 @@
-//! Starts the parts of a member whose files are open. The plan of the start has already decided
-//! whether the member founds a cluster: only then does a new log have a first entry.
+//! Starts the components of a member whose files are open. The startup plan has already decided
+//! whether the member bootstraps a cluster; only in that case does a new log contain a first entry.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::requests::read_index;
 use crate::snapshot::purge::Retention;
 
 impl Node {
-    /// Checks the settings that consensus cannot run with. Call it before any file is opened.
+    /// Rejects settings that consensus cannot run with. Call this before any file is opened.
     ///
     /// # Errors
     /// `Settings`, `RequestsTooLarge`.
@@ -51,7 +51,7 @@ impl Node {
         let resumed = tokio::select! {
             biased;
             resumed = node.inner.resume(&config, is_forced, is_founder) => resumed,
-            // Consensus stands still from now on, and `ended` tells the caller why.
+            // Consensus is blocked from now on, and `Node::ended` returns the reason to the caller.
             () = Waiting::needed(node.inner.waiting.as_ref()) => Ok(()),
         };
         if let Err(error) = resumed {
@@ -63,8 +63,9 @@ impl Node {
 }
 
 impl Inner {
-    /// Calls each other member once. A member without a log makes no other call, and the others learn its address
-    /// from its calls while its name still resolves to that of its predecessor.
+    /// Sends one RPC to each other member. A member without a log sends no other RPCs, and the
+    /// other members learn its address from its RPCs while its host name still resolves to the
+    /// address of its predecessor.
     fn announce(&self) {
         for id in self.peers.members().into_iter().filter(|id| *id != self.member_id) {
             let (link, within) = (self.peers.link(id), self.timeout);
@@ -72,7 +73,7 @@ impl Inner {
         }
     }
 
-    /// Starts the elections. The only voter becomes leader and applies its log.
+    /// Enables elections. A sole voter also becomes leader and applies its log.
     async fn resume(
         &self,
         config: &NodeConfig,
@@ -127,8 +128,8 @@ impl Inner {
             )
             .await
             .map_err(StartError::consensus)?;
-        // A caller that asks for the status after this must not get the one from before the
-        // election.
+        // Wait for the status to be published, so that a caller cannot get the status from before
+        // the election after this function returns.
         let led = self.status.clone().wait_for(|status| status.is_leader).await.map(drop);
         led.map_err(StartError::consensus)
     }

@@ -1,4 +1,4 @@
-//! What headers, reports and metrics show of a member.
+//! The status of a member, for response headers, reports and metrics.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use crate::core::types::{RaftLogId, storage_log_id};
 use crate::storage::status::{LeaderSigns, NodeCounters, Status};
 
 impl Node {
-    /// This member's current view of its cluster. It shows no leader without a recent sign of it, even if
-    /// the thread of consensus stands still.
+    /// This member's current view of its cluster. The status shows a leader only if there was
+    /// recent contact with it, even if the consensus thread is stalled.
     pub fn status(&self) -> Status {
         let Inner { raft, progress, election_timeout, .. } = &*self.inner;
         let status = self.inner.status.borrow().clone();
@@ -30,18 +30,19 @@ impl Node {
         status
     }
 
-    /// Notifies of changes of leader, term and role. The log positions in it date from the last
-    /// such change; [`Node::status`] returns current ones.
+    /// Returns a watch of the changes of leader, term and role. Its log positions date from the
+    /// last such change; [`Node::status`] returns current positions.
     pub fn watch_status(&self) -> watch::Receiver<Status> {
         self.inner.status.clone()
     }
 
-    /// As in [`Node::status`], without its lock.
+    /// The term that [`Node::status`] reports, read without taking a lock.
     pub fn term(&self) -> u64 {
         self.inner.progress.shown_term()
     }
 
-    /// As in [`Node::status`], which only a learner in Raft has to read for it.
+    /// Whether [`Node::status`] reports this member as a learner. The full status is read only if
+    /// the member is a learner in Raft.
     pub fn is_learner(&self) -> bool {
         self.inner.progress.is_shown_as_learner() && self.status().is_learner
     }
@@ -51,8 +52,8 @@ impl Node {
         (self.inner.identity.cluster_id, self.inner.identity.member_id)
     }
 
-    /// The voters in the Raft membership that this member knows. A newly added voter is missing
-    /// until it has caught up.
+    /// The voters in this member's Raft membership. A newly added voter is not included until it
+    /// has caught up.
     pub fn voters(&self) -> Vec<u64> {
         self.inner.raft.voter_ids().collect()
     }
@@ -66,7 +67,8 @@ impl Node {
         matched.map(|(id, matched)| (MemberId(*id), LogIndex(index(matched)))).collect()
     }
 
-    /// The index up to which this member would apply its log after a kill, without a leader.
+    /// The index up to which this member would apply its log if it were killed and restarted
+    /// without a leader.
     pub fn durable_commit(&self) -> u64 {
         let checkpoint = self.inner.reader.durable_applied().borrow().index;
         checkpoint.max(self.inner.progress.saved_commit())

@@ -19,13 +19,14 @@ use crate::core::propose_error::ProposeError;
 use crate::core::types::Vote;
 use crate::snapshot;
 
-/// Settings with which a request has 21 seconds and a leader stays, even if the machine stalls.
+/// Settings with a request timeout of 21 seconds and an election timeout so long that the leader
+/// does not change even if the machine stalls.
 fn steady(data_dir: impl Into<std::path::PathBuf>) -> NodeConfig {
     NodeConfig { election_timeout: Duration::from_secs(8), ..NodeConfig::with_defaults(data_dir) }
 }
 
-/// Without known voters, the member first gets them from openraft, and then confirms its leadership
-/// in rounds. Here it is the only voter.
+/// If the voters are not cached, the member first reads them from openraft, and then confirms its
+/// leadership in a read index round. In this test the member is the sole voter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn barriers_by_rounds() {
     let dir = tempfile::tempdir().expect("make a directory");
@@ -55,7 +56,7 @@ async fn barriers_by_rounds() {
     assert_eq!(other.read_barrier().await, Err(Error::Stopped));
 }
 
-/// Environment variable that tells the child process of the test below which directory to use.
+/// The environment variable that passes the data directory to the child process of the test below.
 const ABORTING: &str = "KELSON_TEST_ABORTING";
 
 /// When consensus ends by itself, the process aborts. The test observes this in a child process.
@@ -145,8 +146,8 @@ async fn add_second_member(
     (id, config, listener)
 }
 
-/// Starts the second member. It gives up after two seconds without an answer, and the machine may
-/// stall that long.
+/// Starts the second member, with retries: a joining member gives up after two seconds without a
+/// response, and the machine may stall that long.
 async fn start_second_member(config: NodeConfig) -> (Node, Reader) {
     let mut started = start(config.clone()).await;
     for _ in 0..4 {
@@ -234,13 +235,14 @@ async fn a_snapshot_brings_a_new_member() {
     node.shutdown().await;
 }
 
-/// A member that has joined a cluster ignores these flags, even before a leader contacts it.
+/// A member that has joined a cluster ignores the flags for a new cluster, even before a leader
+/// contacts it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_joining_member_restarts_with_the_flags_of_a_new_cluster() {
     let dir = tempfile::tempdir().expect("make a directory");
     let (node, _, first) = start_first_member(dir.path(), Retention::keeping(5_000)).await;
     let (id, second, listener) = add_second_member(&node, &first, dir.path()).await;
-    // The leader cannot reach it, because nothing serves its listener.
+    // The leader cannot reach the new member, because nothing serves the member's listener.
     let (joined, _) = start_second_member(second.clone()).await;
     joined.shutdown().await;
 
@@ -284,7 +286,7 @@ async fn a_removal_that_was_left_half_done_is_finished() {
     node.shutdown().await;
 }
 
-/// A member that leaves asks for its own removal. It gets no more of the log then, so it must not
+/// A follower requests its own removal. It receives no further entries after that, so it must not
 /// wait for the entry that removes it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_can_ask_for_its_own_removal() {
@@ -411,8 +413,8 @@ async fn a_purged_log_restarts() {
 mod slow {
     use super::*;
 
-    /// While writes continue, the latest checkpoint is always newer than the snapshot. The log must be
-    /// purged up to the snapshot anyway.
+    /// While writes continue, the latest checkpoint is always newer than the snapshot. The log must
+    /// be purged up to the snapshot anyway.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_log_is_purged_while_writes_go_on() {
         let dir = tempfile::tempdir().expect("make a directory");
@@ -430,12 +432,12 @@ mod slow {
         node.shutdown().await;
     }
 
-    /// The log after a snapshot is kept from the time when the transfer is requested, not from when it
-    /// starts. Otherwise each transfer would be followed by another one while writes continue.
+    /// The log after a snapshot is kept from the time when the transfer is requested, not from when
+    /// it starts. Otherwise each transfer would be followed by another one while writes continue.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_transfer_that_waited_is_followed_by_the_log() {
         let dir = tempfile::tempdir().expect("make a directory");
-        // Keeps no log for slow members.
+        // This retention policy keeps no log for slow members.
         let retention =
             Retention { check_interval: SHORT_RETENTION.check_interval, ..Retention::keeping(20) };
         let (node, _, first) = start_first_member(dir.path(), retention).await;

@@ -1,5 +1,5 @@
-//! Starts members for the tests inside this crate. `kelson_member` opens the files, but it is built on another
-//! copy of this crate, so only the types of other crates pass from there to here.
+//! Starts members for the tests inside this crate. `kelson_member` opens the files, but it links
+//! another build of this crate, so its results must be rebuilt here from the types of other crates.
 
 use kelson_api::peer::DescribeReply;
 use kelson_api::peer::change_members_request::Change;
@@ -14,7 +14,7 @@ use crate::hooks::{ChangeRule, FormerVoters, QuorumRule};
 use crate::node::opened::{FirstStart, OpenedFiles};
 use crate::storage::log_store::memberships;
 
-/// Starts a member that keeps as much log as by default.
+/// Starts a member with the default log retention.
 pub(super) async fn start(config: NodeConfig) -> Result<(Node, Reader), String> {
     let retention = Retention::keeping(config.snapshot_catchup_entries);
     start_keeping(config, retention).await
@@ -71,7 +71,7 @@ async fn open(config: &NodeConfig) -> Result<Opened, String> {
     Ok(Opened { files, first_start, is_forced: opened.is_forced })
 }
 
-/// The hooks of a cluster that is never mixed.
+/// The hooks of a cluster that never contains an etcd member.
 struct NoEtcd;
 
 #[tonic::async_trait]

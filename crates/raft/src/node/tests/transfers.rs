@@ -1,4 +1,5 @@
-//! Transfers of the state that are slow or meet a change of the leader. The tests play the senders by hand.
+//! Tests snapshot transfers that are slow or overlap with a leader change. The tests act as the
+//! sender.
 
 use futures::channel::mpsc;
 use kelson_api::etcdserverpb::DeleteRangeRequest;
@@ -11,10 +12,11 @@ use tonic::Code;
 use super::*;
 use crate::core::wire;
 
-/// Shorter than each time after which a stalled transfer ends by itself.
+/// A test timeout that is shorter than every timeout that ends a stalled transfer.
 const WITHIN: Duration = Duration::from_secs(20);
 
-/// A leader, and a new member that needs its state. Only the test knows where that member listens.
+/// A leader, and a new member that needs a snapshot from it. The new member listens at an address
+/// that only the test uses.
 struct Pair {
     leader: Node,
     joined: Node,
@@ -25,7 +27,8 @@ struct Pair {
 }
 
 impl Pair {
-    /// Also returns the listener that the leader calls.
+    /// Starts both members. Also returns the listener at the new member's advertised URL, which the
+    /// leader connects to and which is not served yet.
     async fn start() -> (Self, tokio::net::TcpListener) {
         let dir = tempfile::tempdir().expect("make a directory");
         let (leader, reader, first) = start_first_member(dir.path(), SHORT_RETENTION).await;
@@ -40,7 +43,8 @@ impl Pair {
         (Self { leader, joined, url, chunks, header, dir }, listener)
     }
 
-    /// Sends these chunks of a transfer. The call has more to come until the first result is dropped.
+    /// Sends the given chunks of a transfer. The request stream stays open until the returned
+    /// sender is dropped.
     fn send(
         &self,
         vote: &Vote,
@@ -69,7 +73,7 @@ impl Pair {
         (parts, tokio::spawn(call))
     }
 
-    /// Sends a transfer from this chunk to its end. Returns the vote of the receiver.
+    /// Sends a transfer from chunk `first` to its end. Returns the vote of the receiver.
     async fn finish(&self, vote: &Vote, id: u64, first: usize) -> Result<Vote, tonic::Status> {
         let (parts, call) = self.send(vote, id, first..self.chunks.len());
         drop(parts);
@@ -85,7 +89,7 @@ impl Pair {
         wait_until(&|| generations() == 2).await.expect("a second generation");
     }
 
-    /// Returns the number of keys that the new member has.
+    /// Stops both members, and returns the number of keys that the new member has.
     async fn stop(self) -> i64 {
         let keys = count(self.joined.reader());
         self.joined.shutdown().await;
@@ -94,13 +98,13 @@ impl Pair {
     }
 }
 
-/// The vote of a leader so many terms later.
+/// Returns the vote of a leader whose term is `later` terms after the current one.
 fn vote(leader: &Node, later: u64) -> Vote {
     Vote::new_committed(leader.status().term + later, leader.inner.member_id)
 }
 
-/// A sender that loses power leaves its transfer open. That must not block the next leader's
-/// snapshot.
+/// A sender that loses power leaves its transfer open. The open transfer must not block the next
+/// leader's snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_newer_transfer_ends_the_one_before() {
     let (pair, listener) = Pair::start().await;
@@ -148,7 +152,7 @@ async fn a_slow_transfer_keeps_the_log_only_up_to_a_bound() {
     let (node, _, _) = start_first_member(dir.path(), retention).await;
     let sent = node.reader().applied().index;
     let _transfer = node.inner.transfers.keep_log_after(sent);
-    // The log grows, and the state does not.
+    // Deleting a missing key makes the log grow, but not the state.
     let key = Bytes::from(vec![b'k'; 10_000]);
     for _ in 0..100 {
         let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
