@@ -1,4 +1,4 @@
-//! Brings what other members say to the admission rule, and carries out its verdict.
+//! Passes the claims of other members to the admission rule, and carries out the rule's verdict.
 
 use std::time::Instant;
 
@@ -19,13 +19,15 @@ use crate::core::error::StartError;
 use crate::core::ids::{LogIndex, MemberId};
 use crate::core::types::Vote;
 
-/// For so many election timeouts, a member's word on what it has applied counts. It repeats that with
-/// each call while it has no leader.
+/// Another member's report of its last applied entry is valid for this many election timeouts. That
+/// member repeats the report in each RPC while it has no leader.
 const APPLIED_ELECTION_TIMEOUTS: u32 = 5;
 
-/// What the state has about a member that names this directory, or none.
+/// Compares the data directory that member `id` has named, if any, with the directory recorded for
+/// it in the state.
 pub(crate) fn record_of(reader: &Reader, id: u64, named: Option<[u8; 16]>) -> Record {
-    // The URLs first: both are published in one step, which may be applied between the two reads.
+    // Read the client URLs before the directory id: one entry publishes both, and it may be applied
+    // between the two reads.
     let has_served = reader.has_served(id);
     match (reader.storage_uuid(id), named) {
         (Some(known), Some(named)) if known[..] != named => Record::OtherDirectory,
@@ -35,7 +37,8 @@ pub(crate) fn record_of(reader: &Reader, id: u64, named: Option<[u8; 16]>) -> Re
     }
 }
 
-/// The refusal of a member of another incarnation. `kelson doctor` shows the revision.
+/// Builds the error that refuses a member of another incarnation. The error carries this member's
+/// revision, which `kelson doctor` shows.
 pub(super) fn dispute(reader: &Reader, id: u64) -> Status {
     let mut refusal = Status::failed_precondition(format!(
         "member {id:x} or its peer has another data directory than before: one of them was emptied, \
@@ -45,30 +48,31 @@ pub(super) fn dispute(reader: &Reader, id: u64) -> Status {
     refusal
 }
 
-/// The revision of a member that has refused a request because it is of another incarnation.
+/// If `refusal` comes from a member of another incarnation, returns the revision of that member.
 #[must_use]
 pub fn disputed_revision(refusal: &Status) -> Option<i64> {
     refusal.metadata().get(DISPUTED)?.to_str().ok()?.parse().ok()
 }
 
 impl Peers {
-    /// True once this member is fenced.
+    /// Returns a watch that becomes true once this member is fenced.
     pub(crate) fn fenced(&self) -> watch::Receiver<bool> {
         self.inner.fenced.subscribe()
     }
 
-    /// Why, once it is.
+    /// The error that explains why this member is fenced. Meaningful only once it is fenced.
     pub(crate) fn fence_error(&self) -> StartError {
         let fence = self.inner.admission.lock().fence();
         StartError::fenced(self.inner.identity.member_id, fence.unwrap_or(Fence::Reverted))
     }
 
-    /// Whether this member has nothing from any leader.
+    /// Whether this member has never received entries or a snapshot from a leader.
     pub fn is_empty(&self) -> bool {
         self.inner.directory.was_empty_at_start && self.inner.progress.applied() == 0
     }
 
-    /// Succeeds if this member may act on what member `from` has said.
+    /// Applies the admission rule to `evidence` from member `from`. Succeeds if this member may act
+    /// on the message.
     pub(crate) fn admit(&self, from: u64, evidence: Evidence) -> Result<(), Status> {
         let inner = &self.inner;
         let own = Own {
@@ -78,7 +82,8 @@ impl Peers {
             is_sole_voter: inner.progress.is_sole_voter(),
             voters: inner.reader.voters(),
         };
-        // Held until the fence is on disk, so that nobody acts on it earlier.
+        // Hold the lock until the fence is on disk, so that no other task acts on the fence
+        // earlier.
         let mut admission = inner.admission.lock();
         let fence = match admission.check(&own, evidence) {
             Verdict::Serve => return Ok(()),
@@ -96,7 +101,8 @@ impl Peers {
             {
                 tracing::error!(%error, "cannot record that this member is fenced: do not start it again");
             }
-            // An orderly stop takes time, in which it could campaign or answer clients.
+            // Abort immediately, because during a graceful shutdown the member could still campaign
+            // or respond to clients.
             if inner.progress.leading_term() != 0 || !(own.is_empty || own.is_sole_voter) {
                 abort("take part in the cluster", &error);
             }
@@ -137,8 +143,8 @@ impl Peers {
         }
     }
 
-    /// Whether a log that ends here lacks an entry that another member has applied. Such a candidate
-    /// can win only with the vote of a member that has lost that entry.
+    /// Whether a log that ends at `last` lacks an entry that another member has applied. A
+    /// candidate with such a log can win only with the vote of a member that has lost that entry.
     pub(crate) fn lacks_committed(&self, last: LogId) -> bool {
         let lasts = self.inner.election_timeout * APPLIED_ELECTION_TIMEOUTS;
         self.inner.applied_elsewhere.lock().is_some_and(|(id, at)| {
@@ -146,15 +152,16 @@ impl Peers {
         })
     }
 
-    /// Whether this cluster was founded or restored by Kelson, and has seen no etcd serve. An etcd that calls
-    /// may then belong to the cluster before it.
+    /// Whether this cluster was bootstrapped or restored by Kelson, and no etcd has served clients
+    /// in it. An etcd that connects may then belong to the previous incarnation of the cluster.
     pub fn doubts_etcd(&self) -> bool {
         let reader = &self.inner.reader;
         incarnation_of(reader, self.inner.directory.began_empty).is_some()
             && !reader.etcd_members().into_iter().any(|id| reader.has_served(id))
     }
 
-    /// The same as `admit_request` for an etcd, which tells who has `served` only if it is asked.
+    /// Like `admit_request`, but for an etcd member. `served` lists the members that have served
+    /// clients according to that etcd, which reports them only when it is queried.
     pub fn admit_etcd(
         &self,
         id: u64,
@@ -165,7 +172,9 @@ impl Peers {
         let own = self.inner.identity.member_id;
         let record = match record_of(reader, id, None) {
             Record::Nothing if is_doubted => Record::Nothing,
-            // A hand-back waits for each member that has served.
+            // `kelson hand-back` waits for each member that has served clients, so this member
+            // would have seen a rollback to etcd. It has not, so the etcd cannot be running on the
+            // recorded data directory.
             Record::SameDirectory
                 if is_doubted && reader.has_served(own) && !self.binaries().is_mixed() =>
             {
@@ -185,7 +194,8 @@ impl Peers {
         self.admit(id, Evidence::Request(sender))
     }
 
-    /// Checks the vote of a leader and ids from its log before openraft sees them, which would panic.
+    /// Checks a leader's vote and log ids for contradictions with this member's log, before they
+    /// reach openraft, which would panic on a contradiction.
     pub fn admit_leader(
         &self,
         vote: &Vote,
@@ -195,7 +205,8 @@ impl Peers {
         let leader = vote.leader_id.voted_for;
         let progress = &self.inner.progress;
         self.check_term(leader, vote.leader_id.term)?;
-        // Before the term: only a leader that is not deposed must have each applied entry.
+        // Read the applied entry before the term: only a leader that is not deposed is required to
+        // have every applied entry.
         let applied = self.inner.reader.applied();
         let is_current = vote.leader_id.term >= progress.voted_term();
         if progress.knows_other_leader(vote) || is_current && ids.any(|id| contradict(id, applied))
@@ -206,7 +217,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Fences this member, which lacks an entry that it has acknowledged to this leader.
+    /// Fences this member, because it lacks the entry at `index` although it has acknowledged that
+    /// entry to `leader`.
     pub fn admit_loss(&self, leader: u64, index: u64) -> Result<(), Status> {
         tracing::error!(
             "{}",
@@ -215,7 +227,8 @@ impl Peers {
         self.admit(leader, Evidence::LostEntries)
     }
 
-    /// Takes the word of member `from` that this one was removed.
+    /// Handles a notice from member `from` that this member was removed, if the admission rule
+    /// accepts the notice.
     pub fn note_removal(&self, from: Option<u64>, metadata: &MetadataMap) {
         let record = from.map_or(Record::Served, |id| self.named_data_dir(id, metadata).record());
         let progress = &self.inner.progress;
@@ -231,12 +244,13 @@ impl Peers {
         }
     }
 
-    /// Whether another member's description proves that the cluster has gone on since this copy of the
-    /// only voter's directory was made: it lists this directory, and a member that the copy lacks.
+    /// Whether another member's description proves that this sole voter's data directory is an old
+    /// copy: the description lists this directory, and also a member that is unknown here.
     pub(crate) fn is_outgrown(&self, description: &DescribeReply) -> bool {
         let inner = &self.inner;
         let Identity { cluster_id, member_id } = inner.identity;
-        // Otherwise, this member has left that cluster and gone on alone.
+        // If the other member's view is not later, this member has left that cluster and formed a
+        // cluster of its own.
         let is_later = description.history >= inner.progress.epoch()
             && inner.reader.removed_members().iter().all(|id| description.removed.contains(id));
         description.cluster_id == cluster_id

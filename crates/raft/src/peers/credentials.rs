@@ -1,4 +1,5 @@
-//! What a member says about itself and about the receiver, in the metadata of each call.
+//! The metadata of each RPC between members, which describes the sender and the sender's record of
+//! the receiver.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,23 +20,24 @@ pub(crate) const SENDER: &str = "kelson-from";
 pub(super) const RECEIVER: &str = "kelson-to";
 /// Id of the sender's data directory, in requests and replies.
 pub(super) const STORAGE: &str = "kelson-storage";
-/// Id of the receiver's data directory, as the sender knows it.
+/// The id of the receiver's data directory, as recorded in the sender's state.
 pub(super) const KNOWN_STORAGE: &str = "kelson-known";
-/// The sender knows that the receiver has served, but not with which directory. The value is `both` if
-/// the sender has served, too.
+/// Present if the sender's state shows that the receiver has served clients, but not with which
+/// data directory. The value is `both` if the sender has served clients too.
 pub(super) const SERVED: &str = "kelson-served";
-/// The sender has served, and knows nothing of the receiver.
+/// Present if the sender has served clients and has no record of the receiver.
 pub(super) const SERVED_ALONE: &str = "kelson-served-alone";
 /// The last entry that a sender without a leader has applied, as `TERM.INDEX`.
 pub(super) const APPLIED: &str = "kelson-applied";
-/// The sender's incarnation, if it knows it.
+/// The incarnation of the sender's cluster, if known.
 pub(super) const INCARNATION: &str = "kelson-incarnation";
-/// The sender's peer URLs lead to a proxy, so a refused connection does not show that it has ended.
+/// Present if the sender's peer URLs lead to a proxy, so that a refused connection does not prove
+/// that the sender has crashed.
 pub(crate) const PROXIED: &str = "kelson-proxied";
-/// The epoch that the sender's log belongs to. Older versions do not tell it.
+/// The epoch that the sender's log belongs to. Older versions do not send this key.
 pub(super) const EPOCH: &str = "kelson-history";
 
-/// After this time without a leader, a member tells the others what it has applied.
+/// After this time without a leader, a member includes its last applied entry in its RPCs.
 const LEADERLESS: Duration = Duration::from_millis(500);
 
 /// The part of the credentials that may change between two calls.
@@ -90,7 +92,8 @@ impl Credentials {
     }
 
     pub(crate) fn claims(&self) -> Claims {
-        // Its own row first: once that is applied, so are all that were published before it.
+        // Read the sender's own row first: once that row is applied, so are all rows that were
+        // published before it.
         let has_served = self.reader.has_served(self.from);
         let receiver_has_served = self.reader.has_served(self.to);
         Claims {
@@ -134,7 +137,8 @@ impl Interceptor for Credentials {
 }
 
 pub(super) fn incarnation_of(reader: &Reader, began_empty: bool) -> Option<Incarnation> {
-    // In this order, because a snapshot may be installed meanwhile.
+    // Check the voters before the import marker, and both before the restore revision, because a
+    // snapshot may be installed in between.
     let is_founded = began_empty && !reader.voters().is_empty() && !reader.is_imported();
     reader.restored_at().map(Incarnation).or(is_founded.then_some(Incarnation::FOUNDED))
 }

@@ -1,4 +1,4 @@
-//! Asks the member at a URL for its view of the cluster, without an identity of one's own.
+//! Asks the member at a URL for its view of the cluster. The caller needs no member identity.
 
 use std::time::Duration;
 
@@ -14,18 +14,19 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Why a member did not describe the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum DescribeError {
-    /// It cannot be reached.
+    /// The member cannot be reached.
     #[error("{}", root_cause(.0))]
     Unreachable(#[source] tonic::transport::Error),
-    /// It has refused the call.
+    /// The member has refused the RPC.
     #[error("{}", .0.message())]
     Refused(#[source] Status),
-    /// It did not answer in time.
+    /// The member did not respond in time.
     #[error("no answer within {ANSWER_TIMEOUT:?}")]
     Late,
 }
 
-/// Asks the member at a URL. `otherwise` runs only if Kelson does not answer there, and shares the time limit.
+/// Asks the member at `url` for its view of the cluster. The fallback `otherwise` runs only if no
+/// Kelson member responds there. Both attempts share one timeout.
 pub async fn describe_or(
     connect: &PeerConnector,
     url: &str,
@@ -46,7 +47,7 @@ pub async fn describe_or(
     tokio::time::timeout(ANSWER_TIMEOUT, both).await.unwrap_or(Err(DescribeError::Late))
 }
 
-/// The innermost cause of a transport error, whose outer message says nothing useful.
+/// The innermost cause of a transport error. The outer messages contain no useful detail.
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {

@@ -21,31 +21,35 @@ use crate::peers::{MESSAGE_MAX, PeerChannel};
 /// The connections to one member.
 pub struct Link {
     pub(crate) id: u64,
-    /// For log entries and forwarded commands.
+    /// The connection for log entries and forwarded commands.
     bulk: PeerChannel,
-    /// For heartbeats, votes and read indexes.
+    /// The connection for heartbeats, votes and read indexes.
     control: PeerChannel,
-    /// For snapshots.
+    /// The connection for snapshots.
     snapshot: PeerChannel,
     adapter: AdapterRoutes,
-    /// What the three add to each call.
+    /// The metadata that all three connections add to each RPC.
     pub(crate) credentials: Credentials,
-    /// Since when the member has answered every call.
+    /// The time since which the member has responded to every RPC.
     active_since: Mutex<Option<Instant>>,
     /// The highest committed index that the member has acknowledged.
     acknowledged_committed: AtomicU64,
-    /// The highest index that the member has acknowledged to this one as leader, committed or not.
+    /// The highest index, committed or not, that the member has acknowledged while this member was
+    /// leader.
     matched: MatchIndex,
-    /// The highest kind of failure that was logged since a call has succeeded; 0 = none.
+    /// The most severe kind of failure (`FAILED` or `REFUSED`) that was logged since the last
+    /// successful RPC; 0 if none was.
     logged: AtomicU8,
     counters: Mutex<PeerCounters>,
-    /// What the member has said in its last reply on a stream of heartbeats.
+    /// Whether the member reported that it has no watchers, in its last reply on a heartbeat
+    /// stream.
     pub(crate) is_unwatched: AtomicBool,
-    /// When it has last passed on a write or a read.
+    /// When the member last forwarded a write or a read to this member.
     last_request: Mutex<Option<Instant>>,
 }
 
-/// A member that has passed on a request is expected to wait for commits this long.
+/// For this long after a member has forwarded a request, its clients are assumed to be waiting for
+/// commits.
 const REQUESTS_EXPECTED: Duration = Duration::from_secs(1);
 
 const FAILED: u8 = 1;
@@ -79,7 +83,8 @@ pub struct PeerCounters {
     pub snapshot_receive_times: Vec<Duration>,
 }
 
-/// The highest index that a member has acknowledged, and the vote of the leader that received this.
+/// The highest index that a member has acknowledged, and the vote of the leader that received the
+/// acknowledgment.
 #[derive(Default)]
 struct MatchIndex(Mutex<Option<(Vote, u64)>>);
 
@@ -92,7 +97,8 @@ impl MatchIndex {
         }
     }
 
-    /// Returns the acknowledged index if the member claims to lack an entry at or before it.
+    /// Returns the highest index that the member has acknowledged to the leader with `vote`, if
+    /// that index is at least `index`.
     fn acknowledged_at_least(&self, vote: &Vote, index: u64) -> Option<u64> {
         let matched = *self.0.lock();
         let (known, highest) = matched?;
@@ -110,7 +116,7 @@ pub enum Direction {
 }
 
 impl Link {
-    /// `open` creates one connection.
+    /// Creates the link to member `id`. `open` is called once for each connection.
     pub(crate) fn new(
         id: u64,
         credentials: Credentials,
@@ -149,7 +155,8 @@ impl Link {
         self.adapter.read().is_some()
     }
 
-    /// Sets the services that get all further calls instead of the network.
+    /// Sets the in-process services that receive all further RPCs to this member. With `None`, the
+    /// RPCs go over the network.
     pub fn set_adapter(&self, routes: Option<Routes>) {
         *self.adapter.write() = routes;
     }
@@ -178,8 +185,9 @@ impl Link {
         client_on(&self.snapshot)
     }
 
-    /// Opens the connections for entries and snapshots, and returns when one has broken. A follower uses
-    /// neither until it leads, and by then new connections may be impossible.
+    /// Opens the connections for entries and snapshots, and returns when one of them breaks. A
+    /// follower uses neither until it becomes leader, and by then it may be impossible to open new
+    /// connections.
     pub(crate) async fn hold_connections(&self) {
         let hold = async |mut client: PeerClient<PeerChannel>| {
             // A stream without requests costs nothing, and ends with its connection.
@@ -191,7 +199,7 @@ impl Link {
         }
     }
 
-    /// Since when the member has answered every call.
+    /// The time since which the member has responded to every RPC.
     pub(crate) fn active_since(&self) -> Option<Instant> {
         *self.active_since.lock()
     }
@@ -230,10 +238,12 @@ impl Link {
     pub(crate) fn note_failure(&self, status: &Status) {
         *self.active_since.lock() = None;
         self.counters.lock().send_failures += 1;
-        // A refusal has a reason, which an earlier failure to connect must not hide.
+        // Log a refusal even if a connection failure was logged before, because the refusal carries
+        // a reason.
         let kind = if status.code() == tonic::Code::FailedPrecondition { REFUSED } else { FAILED };
         if self.logged.fetch_max(kind, Ordering::Relaxed) < kind {
-            // Start scripts look for this whole field.
+            // Startup scripts search for an `error` field with exactly this text, so the rest goes
+            // into `reason`.
             let (error, reason) = match status.message().split_once(": ") {
                 Some((error @ "cluster ID mismatch", reason)) => (error, Some(reason)),
                 _ => (status.message(), None),
@@ -297,7 +307,8 @@ impl Link {
         self.acknowledged_committed.load(Ordering::Acquire)
     }
 
-    /// Checks the end of the member's log.
+    /// Checks that the member's log, which ends at `last`, still contains all committed entries
+    /// that the member has acknowledged.
     ///
     /// # Errors
     /// The log ends at `last`, before an entry that the member has acknowledged: its data directory
@@ -313,7 +324,8 @@ impl Link {
         self.matched.note(vote, index);
     }
 
-    /// The highest index that the member has acknowledged to this leader, if that is at least `index`.
+    /// The highest index that the member has acknowledged to the leader with `vote`, if that index
+    /// is at least `index`.
     pub(crate) fn acknowledged_at_least(&self, vote: &Vote, index: u64) -> Option<u64> {
         self.matched.acknowledged_at_least(vote, index)
     }
@@ -321,8 +333,8 @@ impl Link {
     /// Checks a member's claim that it lacks the entry at `index`.
     ///
     /// # Errors
-    /// The member had acknowledged that entry. This must not reach openraft, which would treat it
-    /// as its own bug and shut down.
+    /// The member has already acknowledged that entry. Such a conflict must not reach openraft,
+    /// which would treat it as an internal bug and shut down.
     pub(crate) fn check_conflict(&self, vote: &Vote, index: u64) -> Result<(), Status> {
         match self.matched.acknowledged_at_least(vote, index) {
             Some(acknowledged) => Err(self.lost_log_error(acknowledged)),
@@ -335,7 +347,8 @@ impl Link {
     }
 }
 
-/// Message for the operator, logged on both sides, when a member has less than it has acknowledged.
+/// The message for the operator when a member's log is shorter than what it has acknowledged. Both
+/// the leader and the member log it.
 pub(crate) fn lost_log_text(
     MemberId(member): MemberId,
     LogIndex(acknowledged): LogIndex,
@@ -363,8 +376,8 @@ fn client_on(channel: &PeerChannel) -> PeerClient<PeerChannel> {
 mod tests {
     use super::*;
 
-    /// openraft aborts a leader whose follower has less than it acknowledged, so the leader must
-    /// notice that first.
+    /// openraft aborts a leader whose follower has lost acknowledged entries, so the loss must be
+    /// detected before openraft sees it.
     #[test]
     fn what_was_acknowledged_to_a_leader_is_not_taken_back() {
         let first = Vote::new_committed(1, 7);

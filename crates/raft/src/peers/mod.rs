@@ -1,9 +1,10 @@
-//! The other members: their URLs, their identities and the connections to them. Each member has
-//! three gRPC connections, so that heartbeats and votes do not wait for log entries, nor log entries for
-//! a snapshot. The messages themselves are handled in `network` and `peer_service`.
+//! The other members: their URLs, their identities and the connections to them. There are three
+//! gRPC connections to each member, so that heartbeats and votes do not wait behind log entries,
+//! nor log entries behind a snapshot. The messages themselves are handled in `network` and
+//! `peer_service`.
 //!
-//! Every call names the cluster, the sender and the receiver, and both sides name their data
-//! directory, for the admission rule.
+//! Every RPC carries the ids of the cluster, the sender and the receiver, and both sides send the
+//! id of their data directory for the admission rule.
 
 pub(crate) mod admit;
 pub(crate) mod credentials;
@@ -39,16 +40,18 @@ use crate::peers::link::{Link, PeerCounters};
 use crate::peers::moved::Moved;
 use crate::peers::route::{AdapterRoutes, MISDIALED, Route, Target};
 
-// Metadata keys, beside those of `credentials`.
-/// In a refusal: the two members are of different incarnations. The value is a revision.
+// Further metadata keys, in addition to those in `credentials`.
+/// In an error response: the two members belong to different incarnations. The value is the
+/// revision of the refusing member.
 const DISPUTED: &str = "kelson-disputed";
 /// In a heartbeat: the highest committed index that the receiver has acknowledged to the sender.
 pub(crate) const ACKNOWLEDGED: &str = "kelson-acknowledged";
-/// In the reply to a heartbeat: this member takes heartbeats as a stream, too.
+/// In the reply to a heartbeat: the replying member also accepts heartbeats on a stream.
 pub(crate) const HEARTBEAT_STREAM: &str = "kelson-heartbeat-stream";
 /// Index of the sender's last log entry, in the reply that opens a stream of entries.
 const LAST_INDEX: &str = "kelson-last";
-/// In a refusal: the caller was removed from the cluster. In a request: the receiver was.
+/// In an error response: the caller was removed from the cluster. In a request: the receiver was
+/// removed.
 const REMOVED: &str = "kelson-removed";
 
 /// HTTP/2 flow control windows: maximum bytes in flight from one member, per stream and per
@@ -65,9 +68,9 @@ pub type PeerChannel = InterceptedService<Route, Credentials>;
 /// This member's data directory.
 pub(crate) struct Directory {
     pub(crate) uuid: [u8; 16],
-    /// It was made by a start without data.
+    /// Whether the directory was created empty, and not by a restore or from the files of an etcd.
     pub(crate) began_empty: bool,
-    /// At the start of this process, it had nothing from any leader.
+    /// Whether the directory held no entries or snapshot from any leader when this process started.
     pub(crate) was_empty_at_start: bool,
     pub(crate) data_dir: Weak<DataDir>,
 }
@@ -82,13 +85,13 @@ struct Inner {
     identity: Identity,
     directory: Directory,
     admission: Mutex<Admission>,
-    /// The newest entry that another member has named as applied, and when.
+    /// The newest entry that another member has reported as applied, and the time of the report.
     applied_elsewhere: Mutex<Option<(LogId, Instant)>>,
     reader: Reader,
     connect: PeerConnector,
     election_timeout: Duration,
-    /// Peer URLs learned from consensus or from the flags. Those in the members table are tried
-    /// first.
+    /// Peer URLs learned from consensus or from the flags. The URLs in the members table are tried
+    /// before these.
     recorded_urls: Mutex<BTreeMap<u64, Vec<String>>>,
     /// One link for each member contacted so far. There are few members, and ids are not reused.
     links: Mutex<BTreeMap<u64, Arc<Link>>>,
@@ -97,7 +100,7 @@ struct Inner {
     progress: Arc<Progress>,
     binaries: Binaries,
     moved: Moved,
-    /// The runtime of consensus. All connections to peers run on it.
+    /// The runtime on which consensus and all connections to peers run.
     runtime: Handle,
 }
 
@@ -141,7 +144,7 @@ impl Peers {
         &self.inner.runtime
     }
 
-    /// True once this member knows that it was removed from the cluster.
+    /// A watch that becomes true once this member learns that it was removed from the cluster.
     pub fn removed(&self) -> &watch::Sender<bool> {
         &self.inner.removed
     }
@@ -157,7 +160,8 @@ impl Peers {
         &self.inner.connect
     }
 
-    /// The members, this one included. Before the state has any, those of the flags.
+    /// The ids of all members, including this one. While the state has no members yet, returns the
+    /// members from the flags.
     pub(crate) fn members(&self) -> Vec<u64> {
         let listed = Vec::from_iter(self.inner.reader.members().iter().map(|row| row.id));
         if listed.is_empty() {
@@ -183,7 +187,8 @@ impl Peers {
         }
     }
 
-    /// Forgets the URLs that a change of members replaces. Call this before it is applied.
+    /// Overwrites the recorded URLs of the members whose URLs `change` modifies. Call this before
+    /// the change is applied.
     pub(crate) fn replace_urls(&self, change: &MembersChange) {
         let rows = self.inner.reader.members();
         for new in &change.put {
@@ -193,38 +198,40 @@ impl Peers {
         }
     }
 
-    /// Records the peer URLs that a member states, unless it is known.
+    /// Records the peer URLs that a member reports for itself, unless URLs are already recorded for
+    /// that member.
     pub fn record_first_urls(&self, id: u64, urls: Vec<String>) {
         self.inner.recorded_urls.lock().entry(id).or_insert(urls);
     }
 
-    /// Opens a byte stream to a member. Returns its URL, too.
+    /// Opens a byte stream to a member. Returns the stream and the URL that accepted the
+    /// connection.
     pub async fn connect(&self, id: u64) -> io::Result<(Box<dyn PeerIo>, String)> {
         self.inner.connect(id).await
     }
 
-    /// The link to a member, if an etcd runs there.
+    /// Returns the link to a member if that member is connected as an etcd.
     pub fn link_to_etcd(&self, id: u64) -> Option<Arc<Link>> {
         self.inner.links.lock().get(&id).filter(|link| link.is_etcd()).cloned()
     }
 
-    /// Whether an etcd is connected in the place of any member.
+    /// Whether any member is connected as an etcd.
     pub(crate) fn has_etcd(&self) -> bool {
         self.inner.links.lock().values().any(|link| link.is_etcd())
     }
 
-    /// The connections to a member. They are opened by the first call.
+    /// Returns the link to a member. Each of the link's connections is opened by its first RPC.
     pub fn link(&self, id: u64) -> Arc<Link> {
         let mut links = self.inner.links.lock();
         links.entry(id).or_insert_with(|| Arc::new(self.inner.clone().open_link(id))).clone()
     }
 
-    /// Notes that a member has passed on a write or a read.
+    /// Records that a member has forwarded a write or a read to this member.
     pub(crate) fn note_request(&self, id: u64) {
         self.inner.links.lock().get(&id).inspect(|link| link.note_request());
     }
 
-    /// Since when a member has answered every call.
+    /// The time since which a member has responded to every RPC.
     pub fn active_since(&self, id: u64) -> Option<Instant> {
         let link = self.inner.links.lock().get(&id).cloned();
         link.and_then(|link| link.active_since())
@@ -272,8 +279,9 @@ impl Peers {
         }
         let is_later = || id(EPOCH).is_ok_and(|it| self.check_epoch(from, it).is_ok());
         if to != member_id {
-            // A founder that was replaced and then emptied gets its first id again, while the others
-            // call its successor here.
+            // A founding member that was replaced and later emptied computes its original id again,
+            // while the other members still address its replacement at this URL. Their request lets
+            // the admission rule fence it.
             let are_strangers = !inner.knows_member(from) && !inner.knows_member(to);
             if inner.progress.is_sole_voter() && are_strangers && is_later() {
                 drop(self.admit_request(from, metadata));
@@ -296,7 +304,8 @@ impl Peers {
             }
             return Err(refusal);
         }
-        // A new member has no log yet, but it is known.
+        // Check the epoch only for unknown senders. A newly added member has no log and thus no
+        // epoch yet, but its id is known.
         if let Ok(epoch) = id(EPOCH)
             && !inner.knows_member(from)
         {
@@ -310,8 +319,8 @@ impl Peers {
         Ok(from)
     }
 
-    /// Refuses a leader or a candidate of an earlier epoch. It must not learn the term of this one, or
-    /// it could be elected in a higher one.
+    /// Refuses a leader or a candidate from an earlier epoch. The refused member must not learn
+    /// this member's term, or it could be elected in a higher term.
     pub fn check_term(&self, from: u64, term: u64) -> Result<(), Status> {
         self.check_epoch(from, epoch_of(term))
     }
@@ -351,7 +360,7 @@ impl Peers {
         checked
     }
 
-    /// A request that tells its receiver that it was removed from the cluster.
+    /// Builds a request that notifies its receiver of its removal from the cluster.
     pub(crate) fn removal_notice<T>(message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert(REMOVED, ascii("1"));
@@ -365,7 +374,7 @@ impl Peers {
         }
     }
 
-    /// A reply that names this member's data directory.
+    /// Wraps `message` in a response whose metadata has the id of this member's data directory.
     pub(crate) fn reply<T>(&self, message: T) -> Response<T> {
         let mut response = Response::new(message);
         let uuid = ascii(&hex(&self.inner.directory.uuid));
@@ -373,8 +382,8 @@ impl Peers {
         response
     }
 
-    /// The reply that opens a stream of entries. It also contains the index of this member's last
-    /// entry.
+    /// Builds the response that opens a replication stream. Its metadata also contains the index of
+    /// this member's last entry.
     pub(crate) fn stream_reply<T>(&self, stream: T, last: u64) -> Response<T> {
         let mut response = self.reply(stream);
         response.metadata_mut().insert(LAST_INDEX, ascii(&last.to_string()));
@@ -394,13 +403,14 @@ impl Peers {
 pub(crate) struct NamedDataDir {
     reader: Reader,
     id: u64,
-    /// `None` for an etcd.
+    /// The id of the directory; `None` if the member is an etcd.
     uuid: Option<[u8; 16]>,
 }
 
 impl NamedDataDir {
-    /// Checks that this is the directory that the member has published. Streams check this with each
-    /// message: the log may bring the published id only after the stream was opened.
+    /// Checks that the named directory is the one that the member has published. Streams repeat
+    /// this check for each message, because the entry with the published id may be applied only
+    /// after the stream was opened.
     pub(crate) fn check(&self) -> Result<(), Status> {
         match self.record() {
             Record::OtherDirectory => Err(admit::dispute(&self.reader, self.id)),
@@ -426,13 +436,15 @@ impl Inner {
         })
     }
 
-    /// Tries the member's URLs in turn. Returns the one that has accepted, too.
+    /// Tries the member's URLs in turn. Returns the stream and the URL that accepted the
+    /// connection.
     async fn connect(&self, id: u64) -> io::Result<(Box<dyn PeerIo>, String)> {
         let mut failure = no_url(id);
         for url in self.urls(id) {
             match self.connect_to(&url).await {
                 Ok(stream) => return Ok((stream, url)),
-                // A refusal shows that the process has ended, whatever a later URL does.
+                // Keep a "connection refused" error, because it shows that the process has exited,
+                // regardless of the errors at later URLs.
                 Err(_) if failure.kind() == io::ErrorKind::ConnectionRefused => {}
                 Err(error) => failure = error,
             }
@@ -445,7 +457,7 @@ impl Inner {
         connected.map_err(|error| io::Error::new(error.kind(), format!("{url}: {error}")))
     }
 
-    /// Whether this member has heard of another one, from the log, consensus or the flags.
+    /// Whether member `id` is known from the log, from consensus or from the flags.
     fn knows_member(&self, id: u64) -> bool {
         self.recorded_urls.lock().contains_key(&id)
             || self.reader.members().iter().any(|member| member.id == id)
@@ -453,7 +465,8 @@ impl Inner {
     }
 
     fn urls(&self, id: u64) -> Vec<String> {
-        // At any other address, another member may be now.
+        // Use only the URLs from `kelson readdress`, because the former URLs may now belong to
+        // another member.
         if let Some(moved) = self.moved.peer_urls().and_then(|mut moved| moved.remove(&id)) {
             return moved;
         }
@@ -485,10 +498,12 @@ impl Target for Member {
         let endpoint = endpoint_for(url)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            // Detect a peer that disappeared without closing the connection, even if no calls are
-            // made. By default, the calls that each member makes once a second save the pings.
+            // Detect a peer that disappeared without closing the connection, even if no RPCs are
+            // sent. With the default settings no pings are needed, because each member sends an RPC
+            // once a second.
             .http2_keep_alive_interval(election_timeout * 5 / 4)
-            // On a long line, one lost packet delays the answer by more than an election timeout.
+            // On a link with a high latency, one lost packet delays the response by more than an
+            // election timeout.
             .keep_alive_timeout(election_timeout * 3)
             .keep_alive_while_idle(true);
         let _entered = self.peers.runtime.enter();
@@ -497,7 +512,8 @@ impl Target for Member {
         let connect: PeerConnector = Arc::new(move |url| {
             let peers = Arc::clone(&peers);
             Box::pin(async move {
-                // At a former URL, another process may be now.
+                // Do not reconnect to a former URL, because another process may be listening there
+                // now.
                 match peers.urls(id).contains(&url) {
                     true => peers.connect_to(&url).await,
                     false => Err(no_url(id)),

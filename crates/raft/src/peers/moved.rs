@@ -1,7 +1,8 @@
-//! The peer URLs that `kelson readdress` has set, until the log has them.
+//! Holds the peer URLs that `kelson readdress` has set, until they are written to the log.
 //!
-//! Kelson alone writes all of them with one change of members. etcd's form has one change for each member,
-//! so the addresses outlive such a change while others are still missing.
+//! A cluster of only Kelson members writes all URLs in one membership change. etcd's format needs
+//! one change for each member, so the addresses stay in effect after such a change while others are
+//! still to be written.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -12,8 +13,8 @@ use kelson_api::etcdserverpb::Member;
 use kelson_storage::{Addresses, DataDir, LogId, OpenError, Reader};
 use parking_lot::Mutex;
 
-/// etcd refuses a URL that another member has. If members have exchanged theirs, one of them has this one
-/// for a moment.
+/// A placeholder URL. etcd refuses a URL that another member has, so if members have swapped their
+/// URLs, one of them is temporarily "parked" at this URL.
 pub const PARKED: &str = "http://127.0.0.1:0";
 
 /// The peer URLs of each member.
@@ -21,22 +22,24 @@ pub type PeerUrls = BTreeMap<u64, Vec<String>>;
 
 pub struct Moved {
     pub(crate) addresses: Mutex<Option<Addresses>>,
-    /// Weak, because it holds the lock of the directory.
+    /// A weak reference, because `DataDir` holds the directory lock, which shutdown must release.
     pub(crate) data_dir: Weak<DataDir>,
     pub(crate) reader: Reader,
-    /// This member has asked an etcd to write its new URLs, before it knew the rest of the log.
+    /// Whether this member has asked an etcd to write its new URLs before it had received the rest
+    /// of the log.
     pub has_asked: AtomicBool,
 }
 
 impl Moved {
-    /// The addresses, as long as they count.
+    /// Returns the peer URLs from `kelson readdress`, as long as they are in effect.
     pub(crate) fn peer_urls(&self) -> Option<PeerUrls> {
         let addresses = self.addresses.lock().clone()?;
         counting(addresses, &self.reader)
     }
 
-    /// The members of the state, and addresses that are at least as new. The addresses take an update
-    /// before the state does; older ones would undo it.
+    /// Returns the members table, and the addresses from `kelson readdress`. The addresses are read
+    /// last, so that they are at least as new as the table: an update reaches the addresses before
+    /// the state, and writing older addresses would undo it.
     pub fn beside_rows(&self) -> Option<(Vec<Member>, PeerUrls)> {
         let rows = self.reader.members();
         Some((rows, self.peer_urls()?))
@@ -47,13 +50,14 @@ impl Moved {
         self.addresses.lock().is_some()
     }
 
-    /// Whether the state has other addresses than those that count.
+    /// Whether the members table still differs from the addresses that are in effect.
     pub fn is_under_way(&self) -> bool {
         self.beside_rows().is_some_and(|(rows, urls)| unwritten(&rows, &urls).next().is_some())
     }
 
-    /// Lets the addresses count after the change in etcd's form that is applied next, unless it leaves
-    /// none to write. `term` is the present one of this member. Blocks.
+    /// Keeps the addresses in effect beyond `change`, the membership change in etcd's format that
+    /// is applied next, unless no address is left to write after it. `term` is this member's
+    /// current term. This method blocks.
     pub(crate) fn outlive(
         &self,
         id: LogId,
@@ -64,11 +68,12 @@ impl Moved {
         let before = self.reader.members();
         let kept = before.iter().filter(|row| !change.remove.contains(&row.id));
         let after = kept.map(|row| change.put.iter().find(|new| new.id == row.id).unwrap_or(row));
-        // No term outlasts a move, so an entry of the present one is later.
+        // A readdress always ends the term, so an entry of the current term was written after it.
         self.keep_for(addresses, &Vec::from_iter(after.cloned()), id.term == term)
     }
 
-    /// As `outlive`, for the snapshot of a mixed cluster that is installed next, with these members.
+    /// Keeps the addresses in effect beyond the snapshot that is installed next in a mixed cluster,
+    /// unless no address is left to write after it. `after` is the snapshot's members table.
     pub(crate) fn outlive_snapshot(&self, id: LogId, after: &[Member]) -> Result<(), OpenError> {
         let Some(addresses) = self.renewed(id).filter(|_| self.reader.is_mixed()) else {
             return Ok(());
@@ -77,13 +82,15 @@ impl Moved {
         let is_unwritten =
             |id| unwritten(after, &addresses.peer_urls).any(|(other, _)| other == id);
         let written = unwritten(&before, &addresses.peer_urls).filter(|(id, _)| !is_unwritten(*id));
-        // The snapshot is later if another member has begun to write this move.
+        // The snapshot is from after the readdress if another member has begun to write the new
+        // URLs.
         let is_later = written.count() > usize::from(self.has_asked.load(Ordering::Relaxed));
         self.keep_for(addresses, after, is_later)
     }
 
-    /// Takes the updates of the state's next members, and keeps the addresses if some are left to write.
-    /// `is_later` says that these members are from after the move.
+    /// Merges the URL updates in `after`, the next members table, into the addresses, and saves the
+    /// addresses if some are left to write. `is_later` is true if `after` is from after the
+    /// readdress.
     fn keep_for(
         &self,
         mut addresses: Addresses,
@@ -91,7 +98,8 @@ impl Moved {
         is_later: bool,
     ) -> Result<(), OpenError> {
         let mut before = self.reader.members();
-        // A row that did not have its new URLs yet may be changed by an earlier move, which this member missed.
+        // Ignore updates of rows that did not have their new URLs yet: such an update may come from
+        // an earlier readdress, which this member missed.
         before.retain(|row| is_later || addresses.peer_urls.get(&row.id) == Some(&row.peer_ur_ls));
         take_updates(&mut addresses.peer_urls, &before, after);
         let has_unwritten = unwritten(after, &addresses.peer_urls).next().is_some();
@@ -102,14 +110,16 @@ impl Moved {
         Ok(())
     }
 
-    /// The addresses that count now, to count until after this entry. `None` if they do so already.
+    /// Returns the addresses that are in effect, with their validity extended to the entry `id`.
+    /// Returns `None` if there are none, or if they already cover that entry.
     fn renewed(&self, id: LogId) -> Option<Addresses> {
         let is_newer = self.addresses.lock().as_ref()?.since < id;
         Some(Addresses { since: id, peer_urls: self.peer_urls().filter(|_| is_newer)? })
     }
 }
 
-/// The addresses that count for a state.
+/// Returns the addresses from `kelson readdress` that are in effect for the state of `reader`, if
+/// any.
 pub fn counting(addresses: Addresses, reader: &Reader) -> Option<PeerUrls> {
     if addresses.count_after(reader.membership().map(|(id, _)| id)) {
         return Some(addresses.peer_urls);
@@ -117,15 +127,17 @@ pub fn counting(addresses: Addresses, reader: &Reader) -> Option<PeerUrls> {
     unparked(&reader.members(), &addresses.peer_urls)
 }
 
-/// If a late request has parked a member, it gets the URLs of the move again. The others keep those of
-/// their rows, and are listed because a further request may park them.
+/// If a delayed request has set a member's URL to [`PARKED`], returns addresses that give this
+/// member its URLs from `moved` again. The other members keep the URLs of their rows, and are
+/// included because a further request may park them too.
 fn unparked(rows: &[Member], moved: &PeerUrls) -> Option<PeerUrls> {
     let of_move = |row: &Member| moved.get(&row.id).filter(|_| row.peer_ur_ls == [PARKED]);
     let urls = rows.iter().map(|row| (row.id, of_move(row).unwrap_or(&row.peer_ur_ls).clone()));
     rows.iter().any(|row| of_move(row).is_some()).then(|| urls.collect())
 }
 
-/// A later `member update` counts more than `kelson readdress`.
+/// Copies the URLs that changed between `before` and `after` into `peer_urls`, because a later
+/// `member update` takes precedence over `kelson readdress`.
 fn take_updates(peer_urls: &mut PeerUrls, before: &[Member], after: &[Member]) {
     for new in after.iter().filter(|new| new.peer_ur_ls != [PARKED]) {
         if before.iter().any(|row| row.id == new.id && row.peer_ur_ls != new.peer_ur_ls) {
@@ -134,7 +146,8 @@ fn take_updates(peer_urls: &mut PeerUrls, before: &[Member], after: &[Member]) {
     }
 }
 
-/// The members whose rows have other URLs, each with the right ones.
+/// Returns the members whose rows differ from `peer_urls`, each with the URLs that its row should
+/// have.
 pub fn unwritten<'a>(
     rows: &'a [Member],
     peer_urls: &'a PeerUrls,

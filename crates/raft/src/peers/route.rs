@@ -1,5 +1,6 @@
-//! Where a call to another member goes: over the network if that member is Kelson, and to a service in
-//! this process if it is etcd. That service translates the call, so no caller needs to know which it is.
+//! Routes an RPC to another member: over the network if that member runs Kelson, or to an
+//! in-process adapter if it runs etcd. The adapter translates the RPC, so callers do not need to
+//! distinguish the two cases.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -13,30 +14,32 @@ use tonic::service::Routes;
 use tonic::transport::Channel;
 use tower::{Service, ServiceExt};
 
-/// The services that stand for a member while it runs etcd.
+/// The in-process services that handle the RPCs to a member while that member runs etcd.
 pub(crate) type AdapterRoutes = Arc<RwLock<Option<Routes>>>;
 
-/// Metadata of a refusal: another member than the wanted one has this address.
+/// A metadata key in an error response: the address belongs to a different member than the intended
+/// one.
 pub(crate) const MISDIALED: &str = "kelson-misdialed";
 
 /// The member at the other end of a route.
 pub(crate) trait Target: Send + Sync {
-    /// Its peer URLs at this time.
+    /// The member's current peer URLs.
     fn urls(&self) -> Vec<String>;
-    /// A channel that connects to one of them with its first call.
+    /// Returns a channel to `url` that connects on its first RPC.
     fn channel(&self, url: &str) -> Channel;
 }
 
-/// One connection to a member, or its adapter.
+/// The path of RPCs to a member: one network connection, or the adapter if the member runs etcd.
 #[derive(Clone)]
 pub struct Route {
-    /// `None` until the first call.
+    /// The channel in use; `None` until the first RPC.
     current: Arc<RwLock<Option<Arc<Dialed>>>>,
     target: Arc<dyn Target>,
     adapter: AdapterRoutes,
 }
 
-/// A channel belongs to one URL, because its calls name that.
+/// A channel and its URL. Each URL needs its own channel, because the RPCs carry the URL's
+/// authority.
 struct Dialed {
     url: String,
     channel: Channel,
@@ -51,7 +54,8 @@ impl Route {
         let current = self.current.read().clone();
         let dialed = current.unwrap_or_else(|| self.replace(None, self.url_after("")));
         let response = dialed.channel.clone().oneshot(request).await;
-        // A misdialed connection is sound, so the channel would keep it after the name has moved.
+        // A connection to the wrong member is healthy, so the channel would keep using it even
+        // after the host name resolves to the right address. Replace the channel in that case.
         let is_misdialed = response.as_ref().is_ok_and(|it| it.headers().contains_key(MISDIALED));
         if is_misdialed || response.as_ref().is_err_and(|error| never_sent(error)) {
             let next = self.url_after(&dialed.url);
@@ -62,14 +66,16 @@ impl Route {
         response
     }
 
-    /// The member's URLs take turns. The text is empty if none is known.
+    /// Returns the member's URL after `last`, in round-robin order. Returns an empty string if no
+    /// URL is known.
     fn url_after(&self, last: &str) -> String {
         let urls = self.target.urls();
         let next = urls.iter().skip_while(|url| *url != last).nth(1);
         next.or(urls.first()).cloned().unwrap_or_default()
     }
 
-    /// Returns the channel after `old`, which another call may have opened already.
+    /// Replaces the channel `old` with a channel to `url`, unless a concurrent RPC has already
+    /// replaced it. Returns the current channel.
     fn replace(&self, old: Option<&Arc<Dialed>>, url: String) -> Arc<Dialed> {
         let mut current = self.current.write();
         current.take_if(|current| old.is_some_and(|old| Arc::ptr_eq(old, current)));
@@ -111,7 +117,8 @@ mod tests {
     use super::*;
     use crate::core::connect::{PeerConnector, PeerIo, endpoint_for, lazy_channel};
 
-    /// Its first URL refuses connections. At the others, the reply tells the URI of the call.
+    /// A target whose first URL refuses connections. At the other URLs, the response echoes the URI
+    /// of the request.
     struct Mirror;
 
     impl Target for Mirror {
