@@ -1,11 +1,13 @@
-//! Group commit for a member that is short of CPU. A round of replication costs several times as much as
-//! a write in it, so writes that trickle in wait a few milliseconds and share one.
+//! Group commit for a member that is short of CPU. A replication round costs several times as much
+//! CPU as a single write in it, so writes that arrive one by one wait a few milliseconds and share
+//! a round.
 //!
-//! All members count from their last append. The leader waits a little longer than its followers, so
-//! their batches reach it just before it begins the next round.
+//! Each member measures the delay from its last append. The leader waits a little longer than its
+//! followers, so that their batches reach it just before it starts the next round.
 //!
-//! Clients that wait for each response gain nothing from a delay. So a group also leaves as soon as it
-//! reaches the recent number of concurrent writes: then nobody is left who could join it.
+//! Clients that wait for each response gain nothing from a delay. A group is therefore also
+//! released as soon as the pending writes reach the recent number of concurrent writes, because no
+//! client is then left that could join it.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -20,14 +22,15 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::core::progress::Progress;
 
-/// The time from one append to the next group.
+/// The time from the last append until the next group is released, on a follower and on the leader.
 const FOLLOWER_INTERVAL: Duration = Duration::from_millis(3);
 const LEADER_INTERVAL: Duration = Duration::from_millis(5);
-/// The concurrency is estimated again after so many groups in a row have missed it, or after fewer with
-/// equal numbers of writes, which is what a fixed set of clients produces.
+/// The concurrency is estimated again after `MISSES_MAX` consecutive groups have timed out without
+/// reaching it, or after `EQUAL_MISSES_MAX` such groups with equal numbers of writes, which is the
+/// pattern of a fixed set of clients.
 const MISSES_MAX: usize = 32;
 const EQUAL_MISSES_MAX: usize = 3;
-/// A group of this size is worth a round.
+/// A group with this many writes or bytes is released immediately.
 const GROUP_WRITES: usize = 32;
 const GROUP_BYTES: usize = 256 << 10;
 
@@ -36,17 +39,19 @@ pub(crate) struct GroupCommit {
     progress: Arc<Progress>,
     state: Mutex<State>,
     released: Notify,
-    /// Appends of forwarded batches. `None` once the member stops.
+    /// The queued appends of batches that followers have forwarded. `None` once the member stops.
     forwarded: Mutex<Option<Vec<BoxFuture<'static, ()>>>>,
     has_forwarded: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// Writes without a response, and the most that there were recently.
+    /// The number of writes that await a response. `concurrency` is the recent maximum of this
+    /// number.
     pending: usize,
     concurrency: usize,
-    /// `pending` of each group that has timed out since `concurrency` was last reached.
+    /// The value of `pending` for each group that has timed out since `concurrency` was last
+    /// reached.
     misses: Vec<usize>,
     group: Option<Group>,
     last_release: Option<Instant>,
@@ -71,7 +76,7 @@ struct Group {
     is_complete: bool,
 }
 
-/// Counts writes as pending until it is dropped.
+/// A guard that counts writes as pending until it is dropped.
 pub(crate) struct Pending<'a>(&'a GroupCommit, usize);
 
 impl Drop for Pending<'_> {
@@ -92,7 +97,7 @@ impl GroupCommit {
         }
     }
 
-    /// Adds writes to the next group, if there are groups.
+    /// Adds writes to the next group. Returns `None` if group commit is disabled.
     pub(crate) fn join(&self, writes: usize, bytes: usize) -> Option<Pending<'_>> {
         if !self.is_enabled.load(Relaxed) {
             return None;
@@ -115,7 +120,7 @@ impl GroupCommit {
         Some(Pending(self, writes))
     }
 
-    /// Waits until the present group may leave.
+    /// Waits until the current group is released.
     pub(crate) async fn wait(&self) {
         let Some(since) = self.state.lock().group.as_ref().map(|group| group.since) else { return };
         loop {
@@ -144,7 +149,8 @@ impl GroupCommit {
         None
     }
 
-    /// Runs the append of a forwarded batch when its group leaves. `None` = the member stops.
+    /// Runs the append of a forwarded batch when its group is released. Returns `None` if the
+    /// member is stopping.
     pub(crate) async fn append_forwarded<T: Send + 'static>(
         &self,
         append: impl Future<Output = T> + Send + 'static,
@@ -158,8 +164,9 @@ impl GroupCommit {
         result.await.ok()
     }
 
-    /// Runs these appends beside the member's `own`. openraft makes one round only of what a single task
-    /// gives it in a row.
+    /// Runs the appends of forwarded batches in the same task as `own`, which appends this member's
+    /// own writes. openraft combines appends into one replication round only if a single task
+    /// submits them consecutively.
     pub(crate) async fn run_beside(&self, own: impl Future<Output = ()>) {
         let forwarded = async {
             loop {
@@ -193,7 +200,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// It has just seen many concurrent writes.
+    /// Returns an enabled `GroupCommit` that has just seen many concurrent writes.
     async fn after_a_burst() -> GroupCommit {
         let progress = Progress::new(MemberId(1), Term(0), Default::default(), Default::default());
         let group = GroupCommit::new(Arc::new(progress));
@@ -203,7 +210,8 @@ mod tests {
         group
     }
 
-    /// Returns when the write has left, and how long it has waited.
+    /// Performs one write. Returns the time at which its group was released, and how long it
+    /// waited.
     async fn write(group: &GroupCommit, bytes: usize) -> (Instant, Duration) {
         let _pending = group.join(1, bytes);
         let start = Instant::now();

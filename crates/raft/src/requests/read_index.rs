@@ -1,7 +1,8 @@
-//! How the leader confirms that it still leads, and so gets the read index for a linearizable read
-//! (Raft dissertation, section 6.4). It asks a quorum whether a member has voted in a higher term.
-//! If not, no newer leader existed when the read began, so no acknowledged write can be missing.
-//! This reads no data, writes nothing, and does not extend a leader lease.
+//! The leader's confirmation that it is still leader, which yields the read index for a
+//! linearizable read (Raft dissertation, section 6.4). The leader asks a quorum whether any of its
+//! members has voted in a higher term. If none has, no newer leader existed when the read began, so
+//! no acknowledged write can be missing. The confirmation reads no data, writes nothing, and does
+//! not extend a leader lease.
 //!
 //! Each voter has one open stream with at most one request in flight; a reply serves all readers
 //! that were waiting when the request was sent. openraft's own check is not used: it sends each
@@ -57,10 +58,10 @@ struct Confirmation {
 }
 
 impl Confirmations {
-    /// Records the reply of a member whose latest vote is in term `voted_term`. `asked` is the
-    /// confirmation that it was asked for. The reply counts only if the vote is not above the
-    /// leader's term: in a higher term the member may have elected another leader. Returns whether
-    /// it counts.
+    /// Records the reply of a member whose latest vote is in term `voted_term`. `asked` is the term
+    /// and round that the member was asked to confirm. The reply counts only if the vote is not
+    /// above the leader's term, because in a higher term the member may have elected another
+    /// leader. Returns whether the reply counts.
     fn record(
         &mut self,
         MemberId(id): MemberId,
@@ -90,7 +91,7 @@ impl Confirmations {
     }
 }
 
-/// One task for each other voter.
+/// The tasks that request confirmations, one for each other voter.
 #[derive(Default)]
 struct VoterTasks {
     is_closed: bool,
@@ -106,7 +107,8 @@ pub(crate) fn learn_voters(progress: &Progress, state: &RaftState<TypeConfig>) {
     progress.set_membership(index, membership.membership());
 }
 
-/// For etcd's robustness tests, see [`failpoint::save_sleeps`]. Returns at once without failpoints.
+/// Waits while a failpoint of etcd's robustness tests delays a write to the log; see
+/// [`failpoint::save_sleeps`]. Returns immediately in a build without failpoints.
 pub(crate) async fn wait_for_sleeping_save() {
     while failpoint::save_sleeps() {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -165,7 +167,7 @@ impl LeadershipCheck {
             let round = self.start_round(&leadership.voters)?;
             let quorum = async {
                 while !self.confirmations.lock().have_quorum(&leadership, round, needs_no_reply) {
-                    // The sender lives as long as `self`.
+                    // The wait cannot fail, because the channel's sender lives as long as `self`.
                     new_confirmation.changed().await.ok()?;
                 }
                 Some(())
@@ -179,7 +181,7 @@ impl LeadershipCheck {
         (self.progress.leading_term() == leadership.term).then_some(leadership.committed)
     }
 
-    /// Starts a round and returns its number; `None` = closed.
+    /// Starts a round and returns its number, or `None` if the check has been closed.
     fn start_round(self: &Arc<Self>, voters: &Voters) -> Option<u64> {
         let mut voter_tasks = self.voter_tasks.lock();
         if voter_tasks.is_closed {
@@ -217,7 +219,8 @@ impl LeadershipCheck {
         }
     }
 
-    /// Asks one member until the task is aborted. One request serves all rounds started before it.
+    /// Requests confirmations from one member until the task is aborted. One request serves all
+    /// rounds that started before it.
     async fn ask_voter(self: Arc<Self>, id: u64) {
         let link = self.peers.link(id);
         let mut newest_round = self.newest_round.subscribe();
@@ -239,8 +242,8 @@ impl LeadershipCheck {
         }
     }
 
-    /// Asks on one stream until the stream fails or ends. `last_round` is the last round for which
-    /// the member was asked.
+    /// Requests confirmations on one stream until the stream fails or ends. `last_round` is the
+    /// last round for which the member was asked.
     async fn ask_on_stream(
         &self,
         link: &Link,
@@ -294,7 +297,7 @@ impl LeadershipCheck {
         last_round: u64,
     ) -> Result<u64, Status> {
         let round = newest_round.wait_for(|round| *round > last_round).await;
-        // The sender lives as long as `self`.
+        // The wait cannot fail, because the channel's sender lives as long as `self`.
         round.map(|round| *round).map_err(|_| Status::aborted("closed"))
     }
 }

@@ -31,7 +31,8 @@ struct ReaderQueue {
     is_closed: bool,
 }
 
-/// The read barriers of this member: the waiting readers, and what a round needs.
+/// The read barriers of this member: the queue of waiting readers, and the components that obtain a
+/// read index for them.
 pub(crate) struct ReadBarriers {
     queue: Mutex<ReaderQueue>,
     arrived: Notify,
@@ -75,7 +76,8 @@ impl ReadBarriers {
             return Err(Error::NoLeader);
         }
         let start = Instant::now();
-        // In a box, because every call that may read would otherwise carry the state of this future.
+        // The future is boxed, because its state would otherwise enlarge the future of every RPC
+        // that may read.
         let barrier = Box::pin(self.wait_for_round()).await;
         if barrier.is_err() {
             self.failed.fetch_add(1, Ordering::Relaxed);
@@ -170,7 +172,8 @@ impl ReadBarriers {
                         return barrier;
                     }
                 }
-                // Ask the next leader at once: a round may be repeated, it changes nothing.
+                // Retry with the next leader immediately. A round has no side effects, so it is
+                // safe to repeat.
                 changed = status.changed() => {
                     if changed.is_err() {
                         return Err(Error::Stopped);
@@ -219,7 +222,7 @@ impl ReadBarriers {
         if self.progress.applied() >= index {
             return Ok(index);
         }
-        // openraft counts from 0.
+        // openraft's indexes start at 0.
         let waiting = raft.wait(Some(self.timeout));
         match waiting.applied_index_at_least(Some(index - 1), "a read").await {
             Ok(_) => Ok(index),
@@ -229,7 +232,7 @@ impl ReadBarriers {
     }
 }
 
-/// What a round uses to reach the leader or the quorum.
+/// The handles with which a round obtains its read index from the leader or from a quorum.
 struct ReadIndexSource {
     raft: Raft,
     forwarder: Forwarder,

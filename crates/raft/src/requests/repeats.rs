@@ -1,9 +1,11 @@
-//! Lets a follower send a batch again whose answer was lost, without the leader appending it twice.
+//! Deduplicates forwarded batches, so that a follower can retry a batch whose response was lost
+//! without the leader appending it twice.
 //!
-//! Each process numbers its batches, and the leader remembers the numbers of its term. Each call also names
-//! the lowest number that its sender still waits for; the leader forgets the lower ones, and takes none of
-//! them from then on. The answer to a number never changes, so a refusal also holds for a copy that is still
-//! on its way. Nothing is stored: a batch is bound to a term, and a term ends with its leader's process.
+//! Each process numbers its batches, and the leader records the numbers that it receives in its
+//! term. Each RPC also carries the lowest number that its sender is still waiting for; the leader
+//! discards the lower numbers, and accepts none of them from then on. The response for a number
+//! never changes, so a refusal also applies to a duplicate that is still in flight. Nothing is
+//! stored on disk: a batch is bound to a term, and a term ends when its leader's process exits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,16 +15,17 @@ use tonic::metadata::MetadataMap;
 
 use crate::core::ids::Term;
 
-/// Metadata of a forwarded batch: `PROCESS.NUMBER.LOWEST`.
+/// The metadata key for the number of a forwarded batch. The value is `PROCESS.NUMBER.LOWEST`.
 const NUMBER: &str = "kelson-batch";
 
-/// The most processes of one term, and batches of one process, that the leader remembers.
+/// The maximum number of processes per term, and of batches per process, that the leader tracks.
 const PROCESSES_MAX: usize = 1 << 16;
 const BATCHES_MAX: usize = 1 << 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchNumber {
-    /// Random. A late call of a process that has ended must not meet the numbers of its successor.
+    /// A random id of the sending process, so that a delayed RPC from a process that has exited
+    /// cannot collide with the numbers of its successor.
     process: u64,
     number: u64,
     lowest: u64,
@@ -41,14 +44,14 @@ impl BatchNumber {
     }
 }
 
-/// The numbers of the batches that this process forwards.
+/// Assigns numbers to the batches that this process forwards.
 pub(crate) struct Numbering {
     process: u64,
-    /// The next number, and those in use.
+    /// The last number that was assigned, and the numbers that are still in use.
     numbers: Mutex<(u64, BTreeSet<u64>)>,
 }
 
-/// The number of one batch, which may be sent until this is dropped.
+/// Reserves the number of one batch. The batch may be sent or retried until this value is dropped.
 pub struct Unsettled {
     numbering: Arc<Numbering>,
     number: u64,
@@ -82,7 +85,7 @@ impl Drop for Unsettled {
     }
 }
 
-/// The batches that the leader has taken in its term, each with a `T` that tells its outcome.
+/// The batches that the leader has received in its term, each with a `T` that provides its outcome.
 pub(crate) struct Taken<T> {
     term: Term,
     processes: BTreeMap<u64, Process<T>>,
@@ -101,17 +104,18 @@ impl<T> Default for Taken<T> {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict<T> {
-    /// This is the first copy.
+    /// The batch has not been received before.
     New,
     Repeated(T),
-    /// The batch must not be appended, but another copy may have been: its term is not one that this process
-    /// remembers, its sender has given it up, or there is no room to remember it.
+    /// The batch must not be appended, but a duplicate of it may have been. Either this process has
+    /// no records for the batch's term, or the sender has abandoned the batch, or there is no room
+    /// to track it.
     Unknown,
 }
 
 impl<T: Clone> Taken<T> {
-    /// Checks a copy of a batch for `term`, and remembers `outcome` if it is the first. `leading` is the term
-    /// that this member leads now.
+    /// Checks whether a batch for `term` is a duplicate, and records `outcome` for it if it is not.
+    /// `leading` is the term in which this member is currently leader.
     pub(crate) fn take(
         &mut self,
         term: Term,
@@ -147,8 +151,8 @@ impl<T: Clone> Taken<T> {
 mod tests {
     use super::*;
 
-    /// Copies arrive late, twice, in any order or never, while senders give up and restart, and the leader
-    /// refuses batches, loses its term and restarts.
+    /// Duplicates arrive late, twice, in any order or never, while senders abandon batches and
+    /// restart, and the leader refuses batches, loses its term and restarts.
     #[test]
     fn no_order_of_copies_appends_a_batch_twice_or_a_refused_one() {
         let mut repeats = 0;
