@@ -6,10 +6,10 @@ use kelson_storage::log::Log;
 
 use crate::snapshot::throttle::{Fsyncs, Throttle};
 
-/// A thread pauses at most once for so many bytes.
+/// A thread pauses at most once per this many bytes.
 const STEP_BYTES: u64 = 64 << 10;
 
-/// Lets a thread work as fast as the member's log allows.
+/// Slows down a thread's bulk I/O, so that it does not delay the fsyncs of the member's log.
 pub struct BlockingThrottle {
     log: Log,
     throttle: Throttle,
@@ -17,14 +17,14 @@ pub struct BlockingThrottle {
 }
 
 impl BlockingThrottle {
-    /// Takes the log's syncs so far as the usual ones.
+    /// Creates a throttle that uses the log's mean fsync duration so far as its baseline.
     pub fn new(log: &Log) -> Self {
         let throttle = Throttle::begin(Fsyncs::of(&log.stats()), Instant::now());
         Self { log: log.clone(), throttle, bytes: 0 }
     }
 
-    /// Records that `bytes` were read or written, and sleeps if clients need the machine. Blocking. Call it
-    /// every few hundred KiB.
+    /// Records that `bytes` were read or written, and sleeps if the log is being written. This
+    /// method blocks. Call it every few hundred KiB.
     pub fn after(&mut self, bytes: u64) {
         self.bytes = self.bytes.saturating_add(bytes);
         if self.bytes >= STEP_BYTES {

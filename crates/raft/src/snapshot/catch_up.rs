@@ -1,5 +1,6 @@
-//! Sends log entries in place of a snapshot. openraft repeats a failed transfer without asking the member again,
-//! although that may have fetched a state itself, and has no room for another.
+//! Sends log entries instead of a snapshot where possible. openraft retries a failed snapshot
+//! transfer without querying the member again, although the member may have fetched a state itself
+//! in the meantime and have no room for another.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,8 +18,8 @@ use crate::peers::link::Link;
 
 const REQUEST_BYTES: usize = 1 << 20;
 
-/// Brings the member's log up to the committed entry `last`, if the log reaches back to the member's state.
-/// `None` means that it needs a snapshot.
+/// Replicates the log to the member up to the committed entry `last`, if the local log reaches back
+/// to the member's state. Returns `None` if the member needs a snapshot.
 pub(crate) async fn catch_up(
     client: &mut impl RaftNetworkV2<TypeConfig>,
     transfers: &Transfers,
@@ -37,7 +38,7 @@ pub(crate) async fn catch_up(
     let known = if has == purged.index { purged } else { transfers.log.id_at(has)? };
     let mut previous = raft_log_id(known)?;
     loop {
-        // openraft counts from 0, the log from 1.
+        // openraft's indexes start at 0, and the log's indexes at 1.
         let next = previous.index + 2;
         let log = transfers.log.clone();
         let entries = if next > last {
@@ -55,7 +56,7 @@ pub(crate) async fn catch_up(
             entries,
             leader_commit: Some(end),
         };
-        // Streams have their own timeouts.
+        // No RPC timeout is needed, because replication streams have their own timeouts.
         let option = RPCOption::new(Duration::MAX);
         let mut replies =
             client.stream_append(futures::stream::iter([request]), option).await.ok()?;

@@ -1,5 +1,6 @@
-//! A follower sends its state in the leader's place, so that the leader keeps its disk, its processors and
-//! its network for clients. Applied entries are committed, so that state is as good as the leader's.
+//! Lets a follower, the donor, send a snapshot instead of the leader, so that the leader's disk,
+//! CPU and network stay available for clients. Applied entries are committed, so the follower's
+//! state is as valid as the leader's.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +20,13 @@ use crate::core::types::Vote;
 use crate::core::wire;
 use crate::peers::Peers;
 
-/// A follower that needs longer to apply what the leader has applied is too busy to send.
+/// A follower that takes longer than this to reach the leader's applied index is too busy to be a
+/// donor.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
 
-/// Has the follower with the longest log send its state to `receiver`, and returns the receiver's vote.
-/// `None` if the leader must do that itself.
+/// Asks the follower with the longest log to send its state to `receiver`, and returns the
+/// receiver's vote. Returns `None` if the leader must send the snapshot itself.
 pub(super) async fn ask(
     reader: &Reader,
     peers: &Peers,
@@ -32,7 +34,8 @@ pub(super) async fn ask(
     vote: &Vote,
     from: u64,
 ) -> Option<Vote> {
-    // Beside etcd, members differ in what they know of its files.
+    // No donor is used in a mixed cluster, where the members differ in the information that they
+    // hold about etcd's files.
     if peers.binaries().is_mixed()
         || reader.alarms().iter().any(|it| it.alarm() == AlarmType::Corrupt)
     {
@@ -47,7 +50,8 @@ pub(super) async fn ask(
     let applied = reader.applied().index.max(from);
     let mut donor = DonorClient::new(link.control_channel());
     let reply = donor.donate(DonateRequest { leader, receiver, applied }).await;
-    // A failure is mostly that of the receiver, so it does not count against this link.
+    // A failure is usually caused by the receiver, so it is not recorded against the link to the
+    // donor.
     let reply = reply.and_then(|reply| peers.check_reply(&link, Ok(reply)));
     let theirs = reply.and_then(|reply| wire::decode_vote(reply.vote.as_ref()));
     let note = |status: &Status| {
@@ -92,7 +96,8 @@ impl Donor for DonorService {
         }
         let link = peers.link(receiver);
         let outgoing = in_time(Outgoing::open(transfers, &vote, &link)).await?;
-        // Checked after the view is taken. Otherwise that could have entries which this leader lacks.
+        // Check the term after opening the view of the state. Otherwise the view could include
+        // entries that the requesting leader lacks.
         if progress.voted_term() != vote.leader_id.term {
             return Err(Status::failed_precondition("it follows another leader"));
         }

@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::core::types::Vote;
 
-/// The incoming transfers. Clones share them.
+/// Coordinates the incoming snapshot transfers. Clones share the same state.
 #[derive(Clone)]
 pub struct IncomingSnapshots {
     /// The vote of the leader that sent the newest transfer, and the number of transfers so far.
@@ -17,7 +17,7 @@ pub struct IncomingSnapshots {
     slot: Arc<Mutex<()>>,
 }
 
-/// The slot for an incoming transfer. No other transfer begins until this is dropped.
+/// The exclusive slot for an incoming transfer. No other transfer begins until the slot is dropped.
 pub struct IncomingSlot {
     _held: OwnedMutexGuard<()>,
 }
@@ -78,7 +78,8 @@ impl IncomingSnapshot {
     /// Safe.
     pub async fn canceled(&mut self) -> Status {
         let number = self.number;
-        // The sender lives as long as the member. If it is gone, end this transfer too.
+        // The channel's sender lives as long as the member. If the member is gone, end this
+        // transfer too.
         drop(self.newest.wait_for(|(_, newest)| *newest != number).await);
         Status::aborted("a newer transfer of the state has begun, or the member stops")
     }

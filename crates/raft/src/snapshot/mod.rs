@@ -37,7 +37,7 @@ pub(crate) use send::{send, send_instead_of_raise};
 
 /// Maximum number of snapshots sent at a time. They compete with clients for disk and network.
 const CONCURRENT_SENDS: usize = 2;
-/// Both sides give up after this time without a chunk.
+/// The sender and the receiver both abort a transfer after this time without a chunk.
 pub const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Snapshot transfers from and to this member. Clones share them.
@@ -46,20 +46,21 @@ pub struct Transfers {
     reader: Reader,
     log: Log,
     send_slots: Arc<Semaphore>,
-    /// The index of each outgoing transfer, including those that wait. The log after it must be
-    /// kept.
+    /// The log index of each outgoing transfer, including queued transfers, by transfer id. The log
+    /// after that index must be kept.
     outgoing: Arc<Mutex<BTreeMap<u64, u64>>>,
     next_id: Arc<AtomicU64>,
-    /// The last index of which a purge was requested.
+    /// The highest index up to which a purge of the log was requested.
     purge_target: Arc<AtomicU64>,
     /// The snapshot that is being received.
     pub incoming: IncomingSnapshots,
-    /// The newest incoming transfer that its sender can continue.
+    /// The newest incoming transfer, which its sender can resume after a broken connection.
     resumable: Arc<Mutex<Option<Reception>>>,
     is_simulated: bool,
 }
 
-/// Keeps the log after the index of one transfer until it is dropped.
+/// A guard that prevents the log after a transfer's index from being purged until the guard is
+/// dropped.
 pub struct KeptLog {
     transfers: Transfers,
     id: u64,
@@ -91,7 +92,7 @@ impl Transfers {
         self.outgoing.lock().values().min().copied()
     }
 
-    /// Where the sender of an incoming transfer can go on.
+    /// The position at which the sender can resume the incoming transfer, if there is one.
     pub(crate) fn incoming_position(&self) -> Option<TransferPosition> {
         self.resumable.lock().as_ref()?.position()
     }

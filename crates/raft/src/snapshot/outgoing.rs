@@ -1,5 +1,5 @@
-//! The state on its way to another member. After a broken connection, the transfer goes on with the chunk that
-//! the receiver lacks.
+//! Sends a snapshot to another member. After a broken connection, the transfer resumes at the first
+//! chunk that the receiver lacks.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,15 +23,16 @@ use crate::peers::link::Link;
 
 /// Maximum number of chunks read ahead of the network.
 const CHUNKS_AHEAD: usize = 4;
-/// The last chunks of this size can be sent again. That is more than HTTP/2's window and the queues on both
-/// sides hold. Unit: bytes.
+/// How many bytes of the most recent chunks are kept for resending. This exceeds what HTTP/2's flow
+/// control window and the queues on both sides can hold.
 const RECENT_BYTES: usize = 24 << 20;
-/// Longest wait for the receiver to describe itself.
+/// The timeout of a `Describe` RPC to the receiver.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause before each question whether a transfer can go on.
+/// The pause before each query of the receiver for the position at which the transfer can resume.
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 
-/// The newest version of a state that a member can receive.
+/// Queries the member with a `Describe` RPC. The reply includes the newest snapshot format that the
+/// member can receive.
 pub(super) async fn describe(link: &Link) -> Result<DescribeReply, Status> {
     let described = link.describe(DESCRIBE_TIMEOUT).await;
     described.ok_or_else(|| Status::unavailable("the member does not answer"))
@@ -56,19 +57,21 @@ pub(crate) fn header(
     })
 }
 
-/// One state on its way, over one connection after the other.
+/// One outgoing snapshot transfer, which may span several consecutive connections.
 pub(super) struct Outgoing {
     id: u64,
     header: SnapshotHeader,
     state: BackgroundWorker<StateSender>,
-    /// The last chunks, the number of the first of them, and their length together.
+    /// The most recent chunks, kept for resending. `first_recent` is the number of the first of
+    /// them, and `recent_bytes` is their total size.
     recent: VecDeque<Bytes>,
     first_recent: u64,
     recent_bytes: usize,
 }
 
 impl Outgoing {
-    /// Takes a view of the state for the member at `link`, in the name of the leader with `vote`.
+    /// Opens a consistent view of the state, to be sent to the member at `link` on behalf of the
+    /// leader with `vote`.
     pub(super) async fn open(
         transfers: &Transfers,
         vote: &Vote,
@@ -90,14 +93,15 @@ impl Outgoing {
         })
     }
 
-    /// Returns the receiver's vote.
+    /// Sends the snapshot, resuming after broken connections, and returns the receiver's vote.
     pub(super) async fn send(mut self, peers: &Peers, link: &Link) -> Result<Vote, Status> {
         let mut chunk = 0;
         let mut progressed = Instant::now();
         loop {
             let (parts, stream) = mpsc::channel(CHUNKS_AHEAD);
             let mut client = link.snapshot();
-            // If one side ends, so does the other: sending fails on a stream without a receiver.
+            // If the RPC ends, `feed` ends too, because sending fails on a stream without a
+            // receiver.
             let (reply, ()) =
                 futures::try_join!(client.snapshot(stream).map(Ok), self.feed(parts, chunk, link))?;
             let broken = match peers.check_reply(link, reply) {
@@ -113,7 +117,8 @@ impl Outgoing {
         }
     }
 
-    /// The next chunk that the receiver needs; `None` if the transfer cannot go on.
+    /// Asks the receiver for the next chunk that it needs. Returns `None` if the transfer cannot be
+    /// resumed.
     async fn lacked_chunk(&self, link: &Link) -> Option<u64> {
         let deadline = Instant::now() + CHUNK_TIMEOUT;
         while Instant::now() < deadline {
@@ -126,8 +131,8 @@ impl Outgoing {
         None
     }
 
-    /// Passes the chunks from `first` on to the network. Fails if the state cannot be read, or if the
-    /// receiver makes no progress.
+    /// Sends the header and the chunks from number `first` on. Fails if the state cannot be read,
+    /// or if the receiver makes no progress.
     async fn feed(
         &mut self,
         mut parts: mpsc::Sender<SnapshotPart>,
@@ -151,7 +156,8 @@ impl Outgoing {
         Ok(())
     }
 
-    /// A recent chunk, or the one after them. `None` = there are no more.
+    /// Returns the chunk with this number, which must be a recent chunk or the next unread one.
+    /// Returns `None` after the last chunk.
     async fn chunk(&mut self, number: u64) -> Result<Option<Bytes>, Status> {
         if let Some(chunk) = self.recent.get((number - self.first_recent) as usize) {
             return Ok(Some(chunk.clone()));
@@ -170,7 +176,9 @@ impl Outgoing {
     }
 }
 
-/// Ends when the receiver stays at one chunk. A slow link alone can keep HTTP/2's window shut for longer.
+/// Returns an error once the receiver's position has stopped advancing. A timeout on sending would
+/// not work, because a link that is merely slow can keep HTTP/2's flow control window closed for
+/// longer.
 async fn stall(link: &Link) -> Status {
     let mut last = None;
     loop {
@@ -182,7 +190,7 @@ async fn stall(link: &Link) -> Status {
     }
 }
 
-/// Limits a wait for this member's disk to the time for which the receiver waits for a chunk.
+/// Limits local disk work to [`CHUNK_TIMEOUT`], the time for which the receiver waits for a chunk.
 pub(super) async fn in_time<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let late = |_| Status::deadline_exceeded("the state cannot be read or written in time");
     tokio::time::timeout(CHUNK_TIMEOUT, work).await.map_err(late)?

@@ -20,13 +20,16 @@ use crate::storage::state_machine::Raft;
 /// etcd's default number of entries kept for members that were offline.
 const CATCH_UP_ENTRIES: u64 = 5_000;
 
-/// Keeping entries for members that were offline may use the size of the volume divided by this.
+/// The entries that are kept for offline members may use at most the size of the volume divided by
+/// this number.
 const VOLUME_FRACTION: u64 = 16;
-/// With less free space than this multiple of the reserve, a growing log is checked so many times as often.
+/// If the free space is below `TIGHT_RESERVES` times the disk reserve, a growing log is checked
+/// `HASTE` times as often.
 const TIGHT_RESERVES: u64 = 8;
 const HASTE: u32 = 10;
 
-/// Shorter stalls say nothing about a member's throughput.
+/// The minimum time over which a member's lag is measured. Shorter stalls do not indicate its
+/// throughput.
 const LAG_WINDOW: Duration = Duration::from_secs(3);
 
 /// How much of the log to keep.
@@ -41,14 +44,15 @@ pub(crate) struct Retention {
     pub(crate) keep_bytes_max: u64,
     /// Number of entries to keep for members that were offline.
     pub(crate) catch_up_entries: u64,
-    /// Bytes that are kept for a member that receives a snapshot, or twice the state if that is more. Beyond
-    /// that, another snapshot is cheaper than the log.
+    /// The bytes of log that are kept for a member that is receiving a snapshot, or twice the size
+    /// of the state if that is more. Beyond that limit, another snapshot is cheaper than the log.
     pub(crate) transfer_bytes: u64,
 }
 
 impl Retention {
-    /// The policy for `--snapshot-catchup-entries`. A value below etcd's default asks for a short
-    /// log, so then no more is kept for the sake of size or slow members.
+    /// Returns the retention policy for `--snapshot-catchup-entries`. A value below etcd's default
+    /// is taken as a request for a short log, so no further entries are kept for a minimum size or
+    /// for slow members.
     pub(crate) fn keeping(catch_up_entries: u64) -> Retention {
         let usual = Retention {
             check_interval: Duration::from_secs(1),
@@ -97,8 +101,8 @@ pub(crate) async fn run(raft: Raft, reader: Reader, transfers: Transfers, retent
             let index = |id: &Option<RaftLogId>| id.map_or(0, |id| id.index + 1);
             (index(&metrics.last_log), index(&metrics.snapshot), metrics.replication.is_some())
         };
-        // openraft postpones a purge while a stream needs any part of it. A target that moved on
-        // would always be needed.
+        // Wait for the previous purge. openraft postpones a purge while a replication stream needs
+        // any of its entries, so a purge whose target kept advancing would be postponed forever.
         if is_leader && log.purged().index < purged {
             continue;
         }
@@ -129,7 +133,8 @@ pub(crate) async fn run(raft: Raft, reader: Reader, transfers: Transfers, retent
         if snapshot < purge_index && raft.trigger().snapshot().await.is_err() {
             return;
         }
-        // On a small volume, the entries of two intervals would take the room of the data.
+        // Check more often when space is low: on a small volume, the entries of two check intervals
+        // would use up the space that the data needs.
         let is_busy = (log.last_id(), purged) != before || snapshot < purge_index;
         if is_busy && disk.is_some_and(|disk| disk.free_bytes < TIGHT_RESERVES * disk.wanted_bytes)
         {
@@ -138,8 +143,8 @@ pub(crate) async fn run(raft: Raft, reader: Reader, transfers: Transfers, retent
     }
 }
 
-/// The index up to which other members do not need the log. What a slow member needs is kept only up
-/// to `keep_bytes_max`.
+/// The index up to which no other member needs the log. The entries that a slow member needs are
+/// kept only up to `keep_bytes_max`.
 fn unneeded_up_to(raft: &Raft, transfers: &Transfers, retention: &Retention) -> u64 {
     let slowest = {
         let metrics = raft.data_metrics();
@@ -152,18 +157,20 @@ fn unneeded_up_to(raft: &Raft, transfers: &Transfers, retention: &Retention) -> 
     })
 }
 
-/// Ends once a member holds up a purge and does not catch up, whether it replies or not. It needs a snapshot.
+/// Returns an error once a member is blocking a purge and is not catching up, whether or not it
+/// responds. That member then needs a snapshot.
 pub(crate) async fn lagging(
     transfers: Transfers,
     clock: Arc<Clock>,
     link: Arc<Link>,
     vote: Option<Vote>,
 ) -> Status {
-    // Since when it has held up a purge, and how many bytes it lacked then.
+    // The time since which the member has blocked a purge, and how many bytes it lacked at that
+    // time.
     let mut behind = None;
     let mut ticker = clock.ticker(LAG_WINDOW / 10);
     loop {
-        // The lag grows only with the log.
+        // The ticker may idle, because the lag grows only when the log grows.
         ticker.tick_or_idle(true).await;
         let matched = vote.and_then(|vote| link.acknowledged_at_least(&vote, 0));
         let Some(matched) = matched.filter(|it| *it < transfers.purge_target.load(Relaxed)) else {

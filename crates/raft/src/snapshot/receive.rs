@@ -1,5 +1,6 @@
-//! Receives the state of another member: writes it next to the local state, verifies it, and has openraft
-//! install it. A task does that, and calls only hand it their chunks. So it outlives a broken connection.
+//! Receives a snapshot from another member: writes it next to the local state, verifies it, and has
+//! openraft install it. A separate task does this work, and the RPC handlers only pass their chunks
+//! to that task, so a transfer survives a broken connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,27 +31,27 @@ use crate::storage::state_machine::Raft;
 /// Longest time without progress in the receiver's last step, which makes everything durable.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A chunk with its number. `None` follows the last one.
+/// A chunk with its sequence number. `None` marks the end of the transfer.
 type Numbered = (u64, Option<Bytes>);
 
-/// The handle of the task that receives one state.
+/// The handle to the task that receives one snapshot.
 #[derive(Clone)]
 pub(super) struct Reception {
     id: u64,
     chunks: mpsc::Sender<Numbered>,
     /// Number of the chunk that the task needs next.
     next: Arc<AtomicU64>,
-    /// The vote of this member at the end.
+    /// The result of the transfer, once it has ended. On success, it holds this member's vote.
     result: watch::Receiver<Option<Result<Vote, Status>>>,
 }
 
-/// The task's side of a [`Reception`].
+/// The receiving task's end of a [`Reception`].
 struct Chunks {
     arriving: mpsc::Receiver<Numbered>,
     next: Arc<AtomicU64>,
 }
 
-/// Serves one call. If it begins a transfer, that cancels the one in progress.
+/// Handles one snapshot RPC. An RPC that begins a new transfer cancels the transfer in progress.
 pub(crate) async fn receive(
     raft: &Raft,
     transfers: &Transfers,
@@ -95,7 +96,8 @@ impl Reception {
         let (chunks, arriving) = mpsc::channel(1);
         let (end, result) = watch::channel(None);
         let reception = Self { id, chunks, next: Arc::default(), result };
-        // The copy keeps the task alive when the call breaks, so that another call can resume it.
+        // This clone keeps the task's channel open when the RPC fails, so that another RPC can
+        // resume the transfer.
         let copy = reception.clone();
         let chunks = Chunks { arriving, next: reception.next.clone() };
         let raft = raft.clone();
@@ -117,14 +119,15 @@ impl Reception {
         reception
     }
 
-    /// Where the sender can go on, unless the transfer has failed.
+    /// The position at which the sender can resume the transfer; `None` if the transfer has failed.
     pub(super) fn position(&self) -> Option<TransferPosition> {
         let has_failed = matches!(*self.result.borrow(), Some(Err(_)));
         let chunk = self.next.load(Ordering::Relaxed);
         (!has_failed).then_some(TransferPosition { id: self.id, chunk })
     }
 
-    /// Hands the task the chunks of a call, which begin with this number.
+    /// Passes the chunks of one RPC to the receiving task. `first` is the number of the first
+    /// chunk.
     async fn pass(&self, mut parts: Streaming<SnapshotPart>, first: u64) -> Result<(), Status> {
         for number in first..u64::MAX {
             let chunk = match parts.message().await? {
@@ -142,7 +145,8 @@ impl Reception {
 }
 
 impl Chunks {
-    /// The next chunk. A broken call may still bring some that the call after it brings, too.
+    /// Returns the next chunk, and skips duplicates: a broken RPC may still deliver chunks that the
+    /// resumed RPC delivers too.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             let arrived = tokio::time::timeout(CHUNK_TIMEOUT, self.arriving.recv()).await;
@@ -175,7 +179,7 @@ async fn receive_and_install(
     *transfers.resumable.lock() = Some(resumable);
     tracing::info!(index = applied.index, "receiving database snapshot");
     let begun = Instant::now();
-    // Before the transfer takes some of the room.
+    // Measure the free space before the transfer uses some of it.
     let disk = transfers.reader.disk_space();
     let lacking = disk.map_or(0, |disk| disk.lacks_for_state(header.size_hint));
     let received = receive_state(transfers, chunks, incoming, slot).await;
@@ -185,8 +189,8 @@ async fn receive_and_install(
             "the snapshot is not of the position that it was said to be",
         ));
     }
-    // openraft uses the membership in the header, and a restart uses the one in the state. They
-    // must match.
+    // openraft uses the membership in the header, and a restart uses the membership in the state,
+    // so the two must match.
     let announced = (wire::decode_log_id(header.membership_log_id.as_ref()), header.membership);
     if received.membership() != Some(announced) {
         return Err(Status::data_loss("the snapshot has other members than it was said to have"));
@@ -205,7 +209,8 @@ async fn receive_and_install(
     install(raft, transfers, vote, received, membership_log_id, membership).await
 }
 
-/// The member keeps its own state meanwhile, and the leader tries again.
+/// Adds to the error how much more disk space the snapshot needs, if any. The member keeps its
+/// current state in the meantime, and the leader retries.
 fn with_room_needed(status: Status, lacking: u64) -> Status {
     if lacking == 0 {
         return status;
@@ -218,7 +223,7 @@ fn with_room_needed(status: Status, lacking: u64) -> Status {
 
 const DURABLE_POLL: Duration = Duration::from_millis(5);
 
-/// Has openraft install a state from the leader with `vote`. Returns the vote of this member.
+/// Has openraft install a snapshot from the leader with `vote`. Returns the vote of this member.
 pub async fn install(
     raft: &Raft,
     transfers: &Transfers,
@@ -236,7 +241,8 @@ pub async fn install(
     let response = raft.install_full_snapshot(vote, snapshot).await;
     let response = response.map_err(|fatal| Status::unavailable(fatal.to_string()))?;
     if response.vote != vote {
-        // This member follows a later leader, whose state must not wait behind this one.
+        // This member follows a later leader. Return immediately, so that this transfer does not
+        // delay that leader's snapshot.
         return Ok(response.vote);
     }
     // openraft skips a snapshot if the log has reached its index in the meantime. That part of the
@@ -245,7 +251,8 @@ pub async fn install(
     let state = transfers.reader.durable_applied();
     let durable = async {
         wait_until_durable(&log, &state, applied.index).await;
-        // An earlier transfer of this state may still be on its way into etcd's files.
+        // An earlier transfer of the same state may still be in the process of being written to
+        // etcd's files.
         while transfers.log.has_copy() && log.index() < applied.index {
             tokio::time::sleep(DURABLE_POLL).await;
         }
@@ -288,7 +295,7 @@ async fn receive_state(
         .map_err(invalid_state)
 }
 
-/// Gives up only after [`FINISH_TIMEOUT`] without a report.
+/// Runs `work`, and fails only if [`FINISH_TIMEOUT`] passes without a progress report.
 async fn while_progressing<T>(
     work: impl Future<Output = Result<T, Status>>,
     mut progress: watch::Receiver<()>,

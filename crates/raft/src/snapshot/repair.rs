@@ -1,5 +1,6 @@
-//! Gives this member's state to one whose own is damaged. That member does not run consensus meanwhile, so it
-//! asks for the state, and any member can answer, also without a leader.
+//! Sends this member's state to a member whose own state is damaged. The damaged member does not
+//! run consensus during the repair, so it requests the state itself, and any member can respond,
+//! even without a leader.
 
 use futures::channel::mpsc;
 use futures::{FutureExt, SinkExt};
@@ -20,7 +21,8 @@ use crate::storage::state_machine::Raft;
 
 type Parts = mpsc::Sender<Result<SnapshotPart, Status>>;
 
-/// Implements `kelson.peer.Repair`. It refuses with `FailedPrecondition` if asking again would not help.
+/// Implements `kelson.peer.Repair`. The service returns `FailedPrecondition` if a retry would not
+/// help.
 pub(crate) struct RepairService {
     pub(crate) raft: Raft,
     pub(crate) transfers: Transfers,
@@ -44,7 +46,8 @@ impl RepairService {
         if alarms.any(|on| on.alarm() == AlarmType::Corrupt && suspects.contains(&on.member_id)) {
             return Err(Status::unavailable("it has the CORRUPT alarm"));
         }
-        // In this order: the record is then at least as new as the position.
+        // Read the applied index before the record, so that the record is at least as new as the
+        // index.
         let applied = reader.applied();
         let record = record_of(reader, member.id, Some(directory));
         let needed: LogId = wire::decode_log_id(request.applied.as_ref());
@@ -79,7 +82,8 @@ impl Repair for RepairService {
         let open = move || Ok::<_, Fatal>((reader.etcd_marker()?, reader.transfer_to(version)?));
         let opened = in_time(blocking(is_simulated, open).map(|it| it.map_err(failed))).await?;
         let (etcd_marker, state) = opened.map_err(failed)?;
-        // Read after the view is taken, so that no leader of a later term has committed any of its entries.
+        // Read the vote after opening the view of the state, so that no entry in the view was
+        // committed by a leader of a later term than the vote.
         let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(failed)?;
         let header = SnapshotHeader { size_hint, ..header(&state, &vote, etcd_marker)? };
         let kept_log = self.transfers.keep_log_after(state.applied().index);
@@ -105,7 +109,8 @@ impl Repair for RepairService {
     }
 }
 
-/// If this fails, the receiver misses the last chunk.
+/// Streams the header and all chunks. On failure, the stream ends without its last chunk, so the
+/// receiver detects that the state is incomplete.
 async fn send(
     header: SnapshotHeader,
     state: &BackgroundWorker<StateSender>,
@@ -113,7 +118,8 @@ async fn send(
 ) -> Result<(), Status> {
     let mut next = Some(Part::Header(header));
     while let Some(part) = next {
-        // The view keeps compacted rows on disk, so a receiver that is gone must not keep the view.
+        // Sending has a timeout, because the open view keeps compacted rows on disk, and must be
+        // released if the receiver is gone.
         let sent = tokio::time::timeout(
             2 * CHUNK_TIMEOUT,
             parts.send(Ok(SnapshotPart { part: Some(part) })),

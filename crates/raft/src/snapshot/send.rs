@@ -1,4 +1,5 @@
-//! The leader's part of a transfer: it keeps the log, and chooses who sends the state.
+//! The leader's part of a snapshot transfer: it retains the log, and chooses the member that sends
+//! the state.
 
 use kelson_api::peer::{SnapshotHeader, SnapshotPart, snapshot_part::Part};
 use openraft::raft::AppendEntriesRequest;
@@ -13,8 +14,9 @@ use crate::core::wire;
 use crate::peers::Peers;
 use crate::peers::link::{Direction, Link};
 
-/// Has the current state sent, and returns the receiver's vote. `from` is the index that openraft asked
-/// for. The state sent may be newer than that, never older.
+/// Sends the current state to the member at `link`, directly or through a donor, and returns the
+/// receiver's vote. `from` is the index that openraft requested. The state that is sent may be
+/// newer than that index, but never older.
 pub(crate) async fn send(
     transfers: &Transfers,
     peers: &Peers,
@@ -28,13 +30,13 @@ pub(crate) async fn send(
     let _send_slot = transfers.send_slots.acquire().await.expect("the semaphore is never closed");
     let mut counted = CountedTransfer::begin(link, Direction::Outgoing);
     let theirs = if link.is_etcd() {
-        // Its adapter reads the state itself, in etcd's format.
+        // The etcd adapter reads the state itself, in etcd's format, so only the header is sent.
         let header = SnapshotHeader { leader: Some(wire::encode_vote(vote)), ..Default::default() };
         let parts = futures::stream::iter([SnapshotPart { part: Some(Part::Header(header)) }]);
         let reply = peers.check_reply(link, link.snapshot().snapshot(parts).await)?;
         wire::decode_vote(reply.vote.as_ref())?
     } else {
-        // No follower is asked for a member that does not answer.
+        // Check that the receiver responds before asking a follower to send it a snapshot.
         describe(link).await?;
         let index = transfers.reader.applied().index;
         let begun = Instant::now();

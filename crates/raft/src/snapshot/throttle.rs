@@ -1,22 +1,25 @@
-//! Makes a backup give way to the log. After each step it pauses for a multiple of the
-//! time that the step took: not at all while nothing is written, and longest while the log's fsyncs are
-//! slow. This module only calculates: it reads no clock and does not sleep.
+//! Throttles a backup in favor of log writes. After each step, the backup pauses for a multiple of
+//! the time that the step took: not at all while the log is not written, and longest while the
+//! log's fsyncs are slow. This module only calculates the pauses: it reads no clock and does not
+//! sleep.
 
 use std::time::{Duration, Instant};
 
 use kelson_storage::log::LogStats;
 
-/// The least and the highest multiple while the log is written. So the work always keeps an eighth of its
-/// speed, whatever slows the disk.
+/// The minimum and maximum ratio of pause to work while the log is being written. The maximum
+/// guarantees the backup an eighth of its full speed, whatever slows down the disk.
 const FACTOR_MIN: f64 = 0.5;
 const FACTOR_MAX: f64 = 7.0;
-/// Longest pause. A step may take long only because it waits for the network.
+/// The maximum length of a pause. A step may have taken long only because it waited for the
+/// network.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// How often the fsync times are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The log counts as slowed down if its fsyncs take at least this many times as long as usual.
 const SLOW_FACTOR: f64 = 1.5;
-/// They must also take at least this many seconds longer, because smaller differences are noise.
+/// To count as slowed down, fsyncs must also take at least this many seconds longer than usual,
+/// because smaller differences are noise.
 const SLOW_MIN_SECONDS: f64 = 0.001;
 
 /// Number and total duration of the log's fsyncs so far.
@@ -38,7 +41,7 @@ impl Fsyncs {
     }
 }
 
-/// The pauses of one backup.
+/// Calculates the pauses of one backup.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     factor: f64,
@@ -71,7 +74,8 @@ impl Throttle {
             self.factor = match fsyncs.mean_since(self.last_fsyncs) {
                 Some(mean) if mean > slow => (self.factor * 2.0).clamp(FACTOR_MIN, FACTOR_MAX),
                 Some(_) => (self.factor / 2.0).max(FACTOR_MIN),
-                // Not at once to zero, because a slow fsync may still be running.
+                // No fsync has completed. Lower the factor gradually, because a slow fsync may
+                // still be in progress.
                 None if self.factor > FACTOR_MIN => self.factor / 2.0,
                 None => 0.0,
             };
@@ -90,7 +94,8 @@ mod tests {
 
     const STEP: Duration = Duration::from_millis(4);
 
-    /// Works for a second while each step has an fsync of this length. Returns the last pause in steps.
+    /// Simulates one second of work in which each step coincides with an fsync of the given
+    /// duration. Returns the last pause as a multiple of `STEP`.
     fn pause((throttle, now, log): &mut (Throttle, Instant, Fsyncs), fsync: Option<f64>) -> f64 {
         let end = *now + Duration::from_secs(1);
         let mut last = Duration::ZERO;
