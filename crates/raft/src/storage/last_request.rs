@@ -1,5 +1,5 @@
-//! Identifies a prefix of the log. Terms and indexes repeat after a rollback of all members, but request ids
-//! do not, because each process draws its own.
+//! Computes a fingerprint of a prefix of the log. Terms and indexes repeat after all members are
+//! rolled back, but request ids do not, because each process generates its own.
 
 use kelson_api::nested::decode_batch;
 use kelson_storage::log::Log;
@@ -7,7 +7,8 @@ use kelson_storage::log::Log;
 use crate::core::codec::decode_entry;
 use crate::core::types::Payload;
 
-/// Most entries without a request that are skipped. Each election adds one.
+/// The maximum number of entries without a request that the search skips. Each election adds one
+/// such entry.
 const SKIPPED_MAX: usize = 1000;
 
 /// A digest of the id and the position of the last request up to `index`. `None` if that entry is

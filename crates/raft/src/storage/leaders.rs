@@ -1,16 +1,17 @@
-//! Tells each change of the leader and its cause, as an event for the record of the server. The messages
-//! are those of etcd's Raft library, because scripts wait for them.
+//! Logs each leader change and its cause, as an event for the server's event history. The messages
+//! match those of etcd's Raft library, because scripts wait for them.
 
 use std::time::{Duration, Instant};
 
 use kelson_api::EventCause;
 
-/// The leaders that this member has seen since its start.
+/// Tracks the leaders that this member has seen since it started.
 pub(super) struct Leaders {
     own: u64,
-    /// Of the last leader, or at the start.
+    /// The term of the last leader, or this member's term at startup if it has seen no leader yet.
     term: u64,
-    /// A longer time without a sign of the leader is a failure. A hand-over takes less.
+    /// A leader that is silent for longer than this counts as failed. A leadership transfer takes
+    /// less time.
     timeout: Duration,
     last: Option<Last>,
     /// The last term whose leader has crashed.
@@ -26,11 +27,11 @@ struct Last {
     is_lost: bool,
 }
 
-/// The leader of this moment.
+/// The current leader, as observed by this member.
 pub(super) struct Sighting {
     pub(super) id: u64,
     pub(super) term: u64,
-    /// When this member has last heard from it or, if it leads itself, from a majority.
+    /// When this member last heard from the leader or, if this member is the leader, from a quorum.
     pub(super) sign: Instant,
 }
 
@@ -38,13 +39,13 @@ pub(super) struct Sighting {
 enum Change {
     /// The leader has been silent for too long.
     Lost,
-    /// The leader of a term that this member knows.
+    /// Contact with the leader of an already known term was established or restored.
     Same,
     First,
     HandOver,
-    /// The last leader is no member any more.
+    /// The previous leader was removed from the cluster.
     Removal,
-    /// After a silence of this length.
+    /// A new leader was elected after the previous one had been silent for this long.
     Election(Duration),
 }
 
@@ -54,7 +55,8 @@ impl Leaders {
         Self { own, term, timeout, last: None, crashed_term: 0, vanished_term: 0 }
     }
 
-    /// Call it several times per election timeout.
+    /// Records the current leader, and logs an event if it has changed. Call this several times per
+    /// election timeout.
     pub(super) fn note(
         &mut self,
         seen: Option<Sighting>,
@@ -76,7 +78,8 @@ impl Leaders {
             }
             (Some(seen), None, Some(last)) => {
                 last.sign = seen.sign;
-                // A new member meets its leader before it learns the names.
+                // Refresh the name, because a new member sees its leader before it has applied the
+                // names of the members.
                 if is_member(last.id) {
                     last.name = name_of(last.id);
                 }

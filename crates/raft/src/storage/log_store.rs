@@ -34,7 +34,8 @@ pub const READ_CHUNK_BYTES: usize = 1024 * 1024;
 /// # Errors
 /// The log cannot be read or contains invalid data.
 pub fn memberships(log: &Log, reader: &Reader) -> Result<Vec<(LogId, Membership)>, StartError> {
-    // First, so that a change that is applied meanwhile is found twice rather than not at all.
+    // Read the applied index first, so that a change that is applied concurrently is found twice
+    // rather than missed.
     let applied = reader.applied().index;
     let mut found = Vec::new();
     if let Some((id, bytes)) = reader.membership() {
@@ -69,8 +70,8 @@ pub fn membership_entries(
     Ok(found)
 }
 
-/// The last index that is known or that the log proves to be committed: etcd proposes a change of
-/// members only when the one before it is committed. Blocks while it reads.
+/// Returns the commit index `known`, or a higher index if the log proves that it is committed: etcd
+/// proposes a membership change only after the previous change is committed. Blocks while it reads.
 pub fn implied_commit(log: &Log, known: u64) -> Result<u64, StartError> {
     Ok(match &membership_entries(log, known + 1)?[..] {
         [.., (before, ..), (_, _, last)] if last.has_original() => before.index,
@@ -78,14 +79,16 @@ pub fn implied_commit(log: &Log, known: u64) -> Result<u64, StartError> {
     })
 }
 
-/// The index of the last change of members by an etcd from index `from` on; 0 = none. Blocks while it reads.
+/// Returns the index of the last membership change by an etcd at or after index `from`, or 0 if
+/// there is none. Blocks while it reads.
 pub fn last_etcd_change(log: &Log, from: u64) -> Result<u64, StartError> {
     let changes = membership_entries(log, from)?;
     let last = changes.iter().rfind(|(_, _, change)| change.has_original());
     Ok(last.map_or(0, |(id, _, _)| id.index))
 }
 
-/// Whether a member has nothing from any leader. The entry that founds a cluster has term 0.
+/// Whether a member has never received entries or a snapshot from a leader. The bootstrap entry of
+/// a cluster has term 0, so it does not count.
 pub(crate) fn is_empty(log: &Log, reader: &Reader) -> bool {
     log.last_id().term == 0 && reader.members().is_empty()
 }
@@ -93,12 +96,13 @@ pub(crate) fn is_empty(log: &Log, reader: &Reader) -> bool {
 /// Starts a log operation and waits until it is durable. Blocks.
 pub fn run_durably(start: impl FnOnce(DoneCallback)) -> Result<(), LogError> {
     let (sender, receiver) = std::sync::mpsc::channel();
-    // The receiver waits below.
+    // Sending cannot fail, because the receiver waits below.
     start(Box::new(move |result| drop(sender.send(result))));
     receiver.recv().unwrap_or(Err(LogError::Closed))
 }
 
-/// Keeps every vote and entry from the log while the data still belong to etcd.
+/// Blocks all writes of votes and entries to the log while the data directory still belongs to
+/// etcd.
 #[derive(Default)]
 pub(crate) struct WriteBarrier {
     is_needed: watch::Sender<bool>,
@@ -111,7 +115,7 @@ impl WriteBarrier {
         drop(self.is_needed.subscribe().wait_for(|is_needed| *is_needed).await);
     }
 
-    /// Fails the write that waits, so that consensus can end.
+    /// Makes the blocked write fail, so that consensus can shut down.
     pub(crate) fn close(&self) {
         self.is_closed.send_replace(true);
     }
@@ -169,8 +173,8 @@ impl LogStore {
         }
     }
 
-    /// Records on disk that an entry is committed, so that each later start applies it before it
-    /// hears another member.
+    /// Records on disk that an entry is committed, so that every later startup applies it before
+    /// handling messages from other members.
     pub(crate) async fn save_commit(&self, id: LogId) -> io::Result<()> {
         self.second_log.iter().for_each(|second| second.commit(id.index));
         self.run_durably(|done| self.log.save_committed(id, done)).await?;
@@ -183,7 +187,7 @@ impl LogStore {
         entries.into_iter().map(|e| codec::decode_entry(e).map_err(io::Error::other)).collect()
     }
 
-    /// Reads at least one entry.
+    /// Reads one chunk of the entries in `[from, to)`. Fails unless at least one entry is found.
     fn read_chunk(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let chunk = Some(self.read(from, to, READ_CHUNK_BYTES)?).filter(|chunk| !chunk.is_empty());
         chunk.ok_or_else(|| io::Error::other(format!("log entry {from} is missing")))
@@ -231,8 +235,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if from < to { self.read(from, to, READ_CHUNK_BYTES) } else { Ok(Vec::new()) }
     }
 
-    // openraft collects this stream before it applies the first entry, and after a restart the range
-    // may be the whole log. So only the first chunk has its commands, and `Backlog` reads the others.
+    // openraft collects this whole stream before it applies the first entry, and after a restart
+    // the range may be the whole log. To bound memory, only the entries of the first chunk include
+    // their commands, and `Backlog` reads the remaining commands later.
     async fn entries_stream<R>(&mut self, range: R) -> impl Stream<Item = io::Result<Entry>> + Send
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -303,8 +308,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.progress.set_vote(vote);
         let bytes = codec::encode_vote(vote);
         if is_promised {
-            // The disk has this term and this candidate. That it has won is no promise, and the log
-            // keeps the news ahead of its entries.
+            // The disk already has a vote for this term and candidate. Marking that vote as won
+            // makes no new promise, so there is no need to wait for the fsync, and the log writes
+            // the vote before the leader's entries.
             self.log.save_vote(bytes, self.with_hook(Box::new(drop)));
             return Ok(());
         }
@@ -314,8 +320,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         saved
     }
 
-    // Only `save_commit` persists a commit index: for other entries, a restarted member can wait for
-    // a leader. It is recorded here because openraft reports it here first.
+    // Only `save_commit` persists a commit index; for all other entries, a restarted member can
+    // wait for a leader. The index is recorded in memory here, because this is where openraft
+    // reports it first.
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> io::Result<()> {
         if let Some(id) = committed {
             self.progress.set_committed(storage_log_id(&id).index);
@@ -376,7 +383,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, log_id: RaftLogId) -> io::Result<()> {
         let upto = storage_log_id(&log_id);
         let is_replaced = upto.index > self.progress.last_index();
-        // openraft's core waits here. If a crash undoes the purge of synced entries, the log is only longer.
+        // openraft's core task waits for this method, so do not wait for the fsync when purging
+        // durable entries. If a crash undoes that purge, the log is merely longer.
         if self.log.id_at(upto.index) == Some(upto) && upto.index <= self.log.durable().index() {
             self.log.purge(upto, self.with_hook(Box::new(drop)));
         } else {

@@ -93,8 +93,8 @@ impl RaftStateMachine<TypeConfig> for MemoryState {
     }
 }
 
-/// The suite starts some logs in the middle and leaves gaps, which Kelson's log refuses. This fills
-/// the gaps with blank entries.
+/// The suite starts some logs in the middle and leaves gaps, which Kelson's log refuses. This
+/// wrapper fills the gaps with blank entries.
 struct GapFillingLog(LogStore);
 
 impl RaftLogStorage<TypeConfig> for GapFillingLog {
@@ -163,7 +163,8 @@ impl StoreBuilder<TypeConfig, GapFillingLog, MemoryState, OpenLog> for TestStore
         let dir = tempfile::tempdir().expect("make a directory");
         let options = LogOptions::new(dir.path().join("wal"), [7; 16]);
         let opened = Log::open(options).expect("open a new log");
-        // As at the first start of a member. The suite does not see this vote.
+        // Save an initial vote, as the first start of a member does. The suite does not see this
+        // vote.
         let vote = codec::encode_vote(&Vote::new(0, 0));
         opened.log.save_vote(vote, Box::new(|saved| saved.expect("the first vote is saved")));
         let progress =

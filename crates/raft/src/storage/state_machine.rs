@@ -90,7 +90,7 @@ impl StateMachine {
         let is_awaited =
             |it: &Command| it.origin == self.member_id && self.waiters.has_any(&[it.request_id]);
         let mut apply = || step.apply(id, store, is_awaited);
-        // Heartbeats share this thread.
+        // Run a long apply as blocking work, because heartbeats are handled on the same thread.
         let outcomes = if step.is_brief() { apply() } else { kelson_storage::blocking(apply) }?;
         // Advance the applied index before answering, so that a caller with a result sees an index
         // that covers it.
@@ -126,7 +126,8 @@ impl Step {
             Payload::Blank => Step::Commands(Vec::new(), Rules::Kelson),
             Payload::Commands(batch) => {
                 let commands = decode_batch(batch.0.clone()).map_err(io::Error::other)?.commands;
-                // The rules differ only for a grant, which spares all other entries a second decoding.
+                // etcd's and Kelson's rules differ only for a permission grant, so other entries
+                // skip the second decoding in `has_original`.
                 let grants =
                     commands.iter().any(|it| matches!(it.op, Some(Op::RoleGrantPermission(_))));
                 let is_etcds = grants && batch.has_original();
@@ -136,7 +137,8 @@ impl Step {
         })
     }
 
-    /// Whether applying it takes time only in proportion to its size.
+    /// Whether the time to apply the entry depends only on the entry's size, and not on the size of
+    /// the store.
     fn is_brief(&self) -> bool {
         let Step::Commands(commands, _) = self else { return false };
         commands.iter().all(|command| match &command.op {
@@ -148,15 +150,16 @@ impl Step {
         })
     }
 
-    /// Whether it says who the members are, or what they run. A member that has forgotten such an
-    /// entry may be unable to elect the leader that would commit it again.
+    /// Whether the entry changes the membership or what the members run. A member that has lost
+    /// such an entry from its state may be unable to elect the leader that would commit it again.
     fn concerns_cluster(&self) -> bool {
         let Step::Commands(commands, _) = self else { return true };
         let mut ops = commands.iter().map(|command| &command.op);
         ops.any(|op| matches!(op, Some(Op::MemberPublish(_) | Op::ClusterVersionSet(_))))
     }
 
-    /// Whether it says only what the state knows of the cluster, as the restart of a member does.
+    /// Whether the entry only repeats cluster information that the state already has, as the entry
+    /// that a restarted member publishes does.
     fn only_repeats(&self, reader: &Reader) -> bool {
         let Step::Commands(commands, _) = self else { return false };
         commands.iter().all(|command| match &command.op {
@@ -171,7 +174,8 @@ impl Step {
         })
     }
 
-    /// Only the commands that are awaited get whole replies.
+    /// Applies the entry to `store`. Full responses are built only for the commands for which
+    /// `is_awaited` is true.
     fn apply(
         &self,
         id: LogId,
@@ -221,7 +225,8 @@ pub fn replay(log: &Log, store: &mut Store, reader: &Reader, commit: u64) -> io:
         }
         for entry in entries {
             while reader.is_writer_behind() {
-                // A member with a full disk still has to start, because the others may need its vote.
+                // Stop replaying if the disk is full. The member still has to start, because the
+                // others may need its vote.
                 if reader.disk_space().is_some_and(|space| space.is_short()) {
                     return Ok(());
                 }
@@ -233,15 +238,15 @@ pub fn replay(log: &Log, store: &mut Store, reader: &Reader, commit: u64) -> io:
     Ok(())
 }
 
-/// Applies an entry that nobody waits for. Blocks.
+/// Applies an entry whose result no caller is waiting for. This function blocks.
 pub fn replay_entry(store: &mut Store, entry: kelson_storage::log::Entry) -> io::Result<()> {
     let id = entry.id;
     let entry = codec::decode_entry(entry).map_err(io::Error::other)?;
     Step::of(entry.payload)?.apply(id, store, |_| false).map(drop)
 }
 
-/// The change of the members table that belongs to a membership entry. The bootstrap entry is
-/// created by openraft and contains none; there the nodes are the first members.
+/// Returns the change of the members table that belongs to a membership entry. The bootstrap entry
+/// is created by openraft and contains no such change, so its nodes become the first members.
 pub fn members_change(
     membership: &Membership,
     change: Commands,
@@ -323,7 +328,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut backlog = Backlog::default();
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            // `apply_entry` would wait for room as well, but block a worker thread meanwhile.
+            // Wait asynchronously for room in the write queue. `apply_entry` would wait too, but it
+            // would block a worker thread.
             while self.reader.is_writer_behind() {
                 tokio::time::sleep(ROOM_POLL).await;
             }

@@ -1,7 +1,8 @@
 //! A member's view of its cluster: leader, term and log positions. One task follows openraft's
 //! metrics and publishes changes of leadership; positions are read on demand, so that a write wakes
-//! no task here. A leader is shown only if a quorum has answered it, or this member has heard from it,
-//! within the election timeout, because openraft's leader keeps its role without a quorum.
+//! no task here. A leader is shown only if, within the election timeout, a quorum has acknowledged
+//! it or this member has heard from it. This check is needed because an openraft leader keeps its
+//! role without a quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,12 +29,12 @@ pub struct Status {
     pub member_id: u64,
     /// The leader, if there is one that a quorum follows.
     pub leader: Option<u64>,
-    /// Whether this member is that leader.
+    /// Whether this member is the leader.
     pub is_leader: bool,
     /// Whether this member is a learner, without a vote until it is promoted.
     pub is_learner: bool,
     /// Whether this member was added as a voter but is still catching up, so that it does not vote
-    /// yet. The other members may or may not be a quorum without it.
+    /// yet. The other members may or may not form a quorum without it.
     pub awaits_vote: bool,
     /// The current term.
     pub term: u64,
@@ -86,7 +87,8 @@ impl Status {
         self
     }
 
-    /// Forgets a leader whose signs have become too old since this status was published.
+    /// Clears the leader if the last contact with it has become too old since this status was
+    /// published.
     pub(crate) fn drop_silent_leader(&mut self, signs: LeaderSigns) {
         let has_sign = if self.is_leader { signs.has_quorum } else { signs.has_leader_contact };
         self.leader = self.leader.filter(|_| has_sign);
@@ -116,17 +118,17 @@ impl Status {
         self.is_leader = leader == Some(self.member_id);
         self.is_learner = membership.get_node(&self.member_id).is_some()
             && !membership.voter_ids().any(|id| id == self.member_id);
-        // In a joint configuration both sets of voters decide. A member that has just joined knows
-        // no voters at all.
+        // In a joint configuration, a member must be in both sets of voters. A member that has just
+        // joined has no voters in its membership at all.
         let configs = membership.get_joint_config();
         self.awaits_vote =
             configs.is_empty() || configs.iter().any(|voters| !voters.contains(&self.member_id));
-        // Until its first round, openraft reports term 0.
+        // Never lower the term, because openraft reports term 0 until its main loop has run once.
         self.term = self.term.max(metrics.vote.leader_id.term);
     }
 }
 
-/// When this member has sent the last message that a quorum has acknowledged to it as the leader.
+/// The time at which this member, as leader, sent the last message that a quorum has acknowledged.
 pub(crate) fn quorum_acknowledged(raft: &Raft, progress: &Progress) -> Option<Instant> {
     let now = Instant::now();
     // The only voter is a quorum by itself.
@@ -134,22 +136,24 @@ pub(crate) fn quorum_acknowledged(raft: &Raft, progress: &Progress) -> Option<In
         return Some(now);
     }
     let acknowledged = raft.data_metrics().borrow_watched().last_quorum_acked?;
-    // openraft has a type of its own. A pause between the two readings of the clock gives an earlier time.
+    // Convert from openraft's own `Instant` type. A pause between the two clock readings can only
+    // make the result earlier.
     now.checked_sub(acknowledged.elapsed())
 }
 
-/// The only voter needs no acknowledgment. It counts as leader until its consensus has stood still for so long,
-/// or for an election timeout if that is longer.
+/// A sole voter needs no acknowledgments. It counts as leader until its consensus thread has been
+/// stalled for this long, or for an election timeout if that is longer.
 const STANDSTILL: Duration = Duration::from_secs(5);
 
-/// How recent the signs of a leader are.
+/// The evidence that a leader is alive, and how recent that evidence is.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaderSigns {
-    /// A quorum has answered this member as leader, see [`Progress::quorum_timeout`].
+    /// Whether a quorum has recently acknowledged this member as leader; see
+    /// [`Progress::quorum_timeout`].
     has_quorum: bool,
-    /// This member heard from a leader within the election timeout.
+    /// Whether this member has heard from a leader within the election timeout.
     has_leader_contact: bool,
-    /// The time since the newest of these signs.
+    /// The time since the last quorum acknowledgment or leader contact, whichever is more recent.
     silence: Duration,
 }
 
@@ -164,14 +168,15 @@ impl LeaderSigns {
             silence: silence.unwrap_or_default(),
             has_quorum: since_quorum_acked.is_some_and(|since| since < quorum_timeout)
                 && progress.looked.lock().elapsed() < STANDSTILL.max(election_timeout),
-            // Watches that require a leader then end, and their clients turn to another member.
+            // A member with an exhausted disk reports no leader. Watches that require a leader then
+            // end, and their clients switch to another member.
             has_leader_contact: since_contact.is_some_and(is_recent)
                 && !progress.disk.is_exhausted(),
         }
     }
 }
 
-/// Determines how often the signs of a leader are checked.
+/// The timing settings that determine how often the leader's liveness is checked.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StatusTiming {
     pub(crate) heartbeat_interval: Duration,
@@ -209,7 +214,8 @@ pub(crate) async fn publish_changes(
         let has_leader = seen.is_some();
         let membership = server_metrics.membership_config.membership();
         let name_of = |id| {
-            // A new cluster has its first leader before it has applied the names.
+            // Fall back to the name in the Raft membership, because a new cluster elects its first
+            // leader before the names are applied.
             let founder = membership
                 .get_node(&id)
                 .filter(|peer| reader.members().is_empty() && !peer.name.is_empty());
@@ -220,8 +226,9 @@ pub(crate) async fn publish_changes(
         leaders.vanished_term =
             progress.failures.vanished_term.load(std::sync::atomic::Ordering::SeqCst);
         leaders.note(seen, name_of, |id| membership.get_node(&id).is_some());
-        // openraft's server metrics change with each message from a leader. They do not report the first
-        // quorum acknowledgement of a new leader, or an old leader that falls silent.
+        // A timer is needed in addition to openraft's server metrics. The metrics change with each
+        // message from a leader, but they do not report the first quorum acknowledgment of a new
+        // leader, or an old leader that falls silent.
         let due = if !has_leader {
             progress.clock.next(timing.heartbeat_interval / 10)
         } else if server_metrics.state == ServerState::Leader || !progress.disk.stall().is_zero() {

@@ -15,20 +15,20 @@ use crate::core::propose_error::ProposeError;
 /// The result for a caller.
 pub(crate) type ProposalResult = Result<(Outcome, ProposalTimes), ProposeError>;
 
-/// Where the time of a command went after it had left the queue.
+/// How long each phase of a command took after the command had left the proposer's queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ProposalTimes {
-    /// Until a majority had it on disk, and this member began to apply it.
+    /// The time until a quorum had the command on disk and this member began to apply it.
     pub replication: Duration,
-    /// For applying its entry.
+    /// The time spent applying the command's log entry.
     pub apply: Duration,
 }
 
 struct Waiter {
     answer: oneshot::Sender<ProposalResult>,
     deadline: Instant,
-    /// Set once the command was given to consensus. Its outcome is then unknown until it is
-    /// applied.
+    /// When the command was submitted to consensus, if it was. From then on, its outcome is unknown
+    /// until it is applied.
     proposed_at: Option<Instant>,
     /// The number of leader changes seen when the caller arrived.
     leader_changes: u64,
@@ -47,8 +47,9 @@ impl Waiter {
     }
 }
 
-/// Request ids increase with time, so the first waiter is also the first to expire. The proposer's
-/// admission limits the number of waiters.
+/// The callers that are waiting for a result, ordered by request id. Request ids increase with
+/// time, so the first waiter is also the first to expire. The proposer's admission control limits
+/// the number of waiters.
 #[derive(Default)]
 pub struct Waiters {
     by_request: Mutex<BTreeMap<u64, Waiter>>,
@@ -134,7 +135,7 @@ impl Waiters {
         }
     }
 
-    /// Fails these callers.
+    /// Returns `error` to the callers with these request ids.
     pub fn fail(&self, request_ids: impl Iterator<Item = u64>, error: ProposeError) {
         let mut waiters = self.by_request.lock();
         for id in request_ids {
@@ -151,8 +152,8 @@ impl Waiters {
         }
     }
 
-    /// Fails the callers whose deadline has passed. Only a command that was never given to
-    /// consensus gets the error that tells clients to retry. Returns the next deadline.
+    /// Fails the callers whose deadline has passed. Only a command that was never submitted to
+    /// consensus gets the error that clients may retry. Returns the next deadline.
     pub(crate) fn expire(&self, now: Instant, leader_changes: u64) -> Option<Instant> {
         let mut waiters = self.by_request.lock();
         while let Some(first) = waiters.first_entry() {
