@@ -1,5 +1,7 @@
-//! After each commit, a leader sends its followers a request without entries. The next entry tells the same.
-//! So while entries follow each other closely, such a notice waits for it, unless the follower needs it now.
+//! After each commit, a leader sends its followers a commit notice: a request without entries that
+//! carries the new commit index. The next request with entries carries that index too. So while
+//! entries follow each other closely, a notice is delayed and replaced by the next request, unless
+//! the follower needs the commit index immediately.
 
 use std::pin::Pin;
 use std::task::{Poll, ready};
@@ -8,10 +10,12 @@ use std::time::Duration;
 use futures::{FutureExt, Stream, StreamExt};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// A notice waits at most this long, and only if the last entry has followed its notice within this time.
+/// The maximum delay of a commit notice. A notice is delayed only if the last entry followed the
+/// previous notice within this time.
 const DELAY_MAX: Duration = Duration::from_millis(2);
 
-/// The same requests, without the notices that a later request has replaced while they waited.
+/// Passes on `requests`, but delays commit notices, and drops a delayed notice when a later request
+/// supersedes it.
 pub(super) fn with_notices_merged<T>(
     requests: impl Stream<Item = T>,
     is_notice: impl Fn(&T) -> bool,
@@ -56,8 +60,9 @@ mod tests {
 
     use super::*;
 
-    /// Capital letters are entries, the others notices. `.` lets the delay pass, `!` ends the permission to
-    /// wait, and `$` the stream.
+    /// Runs a script, and returns the requests that were sent. Capital letters are entries, and
+    /// lowercase letters are commit notices. `.` lets the delay pass, `!` forbids further delays,
+    /// and `$` ends the stream.
     async fn sent(steps: &str) -> String {
         let (sender, receiver) = mpsc::unbounded();
         let may_wait = Cell::new(true);

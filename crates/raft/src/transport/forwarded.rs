@@ -1,7 +1,8 @@
-//! Appends the batches that followers forward to this leader, each of them once.
+//! Appends the batches that followers forward to this leader, each batch at most once.
 //!
-//! Any call may be a copy that a proxy has made, and other copies may have come before or may follow. So a
-//! refusal is given only for a number whose every copy gets the same answer; all else is `Unknown`.
+//! Any RPC may be a duplicate made by a proxy, and other duplicates may have arrived earlier or may
+//! follow. A batch is therefore reported as refused only if every duplicate with its number gets
+//! the same response; otherwise the outcome is `Unknown`.
 
 use std::sync::Arc;
 
@@ -25,10 +26,10 @@ use crate::requests::proposer::{ForwardedBytes, Proposer};
 use crate::requests::repeats::{BatchNumber, Taken, Verdict};
 use crate::storage::state_machine::Raft;
 
-/// The error is that of [`Proposer::admit_forwarded`].
+/// The response to a forwarded batch. The error comes from [`Proposer::admit_forwarded`].
 type Answer = Result<Outcome, Error>;
 
-/// `None` until the answer to a batch is known.
+/// A watch of the response to a batch. It holds `None` until the response is known.
 type Awaited = watch::Receiver<Option<Answer>>;
 
 pub(crate) struct Forwarded {
@@ -43,7 +44,7 @@ impl Forwarded {
         Arc::new(Self { raft, proposer, binaries, taken: Mutex::default() })
     }
 
-    /// Returns once the batch is applied or refused.
+    /// Handles a forwarded batch, and returns once the batch is applied or refused.
     pub(crate) async fn receive(
         self: &Arc<Self>,
         request: Request<ForwardRequest>,
@@ -68,7 +69,8 @@ impl Forwarded {
             Verdict::Unknown => return Ok(Ok(Outcome::Unknown)),
         }
         let admitted = self.proposer.admit_forwarded(batch.len());
-        // In a task, because a reset drops this call, and the other copies wait for its answer.
+        // Append in a separate task, because a stream reset cancels this RPC, while duplicates of
+        // it still wait for the response.
         let this = Arc::clone(self);
         let appending = async move {
             let answer = match admitted {
@@ -81,7 +83,7 @@ impl Forwarded {
         Ok(answer_of(awaited).await)
     }
 
-    /// `NotLeader` means that nothing has entered the log.
+    /// Appends a batch and waits for its outcome. `NotLeader` means that nothing was appended.
     async fn append(
         &self,
         term: Option<Term>,
@@ -95,9 +97,11 @@ impl Forwarded {
         let entry_of = self.proposer.entry_of;
         let append = async move {
             let mut entries = vec![batch];
-            // An entry that already has a form for etcd comes from one, and stays as it is.
+            // An entry that is already in etcd's format comes from an etcd, and is appended
+            // unchanged.
             if binaries.is_mixed() && !entries[0].has_original() {
-                // The sender has checked its commands, so one fails only if permissions have changed since.
+                // The sender has already checked its commands, so a command fails here only if
+                // permissions have changed since.
                 entries = commands.iter().flat_map(|it| entry_of(&binaries.reader, it)).collect();
             }
             let bytes = Arc::new(bytes);
@@ -131,7 +135,8 @@ impl Forwarded {
                     Ok(Err(_)) | Err(_) => Outcome::Unknown,
                 },
             };
-            // A batch of which a part was appended must not be proposed again.
+            // If the entries have different outcomes, report `Unknown`: a batch that was partly
+            // appended must not be proposed again.
             outcome =
                 Some(if outcome.is_none_or(|all| all == one) { one } else { Outcome::Unknown });
         }

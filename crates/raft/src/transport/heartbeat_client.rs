@@ -1,5 +1,6 @@
-//! Brings a leader's heartbeats to one member. They travel on a stream while all goes well. After any failure,
-//! and whenever the credentials change, the next one is a call of its own, whose refusal has the reason.
+//! Sends a leader's heartbeats to one member. Heartbeats normally use a stream. After any failure,
+//! and whenever the credentials change, the next heartbeat is sent as a unary RPC, whose error
+//! carries the reason for a refusal.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,13 +25,13 @@ pub(super) struct HeartbeatClient {
 enum State {
     #[default]
     Calls,
-    /// The reply to the last call has offered a stream.
+    /// The reply to the last unary heartbeat has indicated that the member accepts a stream.
     Offered,
     Stream(Box<HeartbeatStream>),
 }
 
 struct HeartbeatStream {
-    /// Those in the metadata of the stream.
+    /// The claims that were sent in the metadata when the stream was opened.
     claims: Claims,
     data_dir: NamedDataDir,
     requests: mpsc::UnboundedSender<HeartbeatRequest>,
@@ -42,7 +43,8 @@ impl HeartbeatClient {
         Self { peers, link, state: State::Calls }
     }
 
-    /// Dropping the future closes the stream, so a late reply is not taken for that to the next heartbeat.
+    /// Sends one heartbeat and waits for the reply. Dropping the future closes the stream, so that
+    /// a late reply is not mistaken for the reply to the next heartbeat.
     pub(super) async fn send(
         &mut self,
         append: AppendRequest,

@@ -1,7 +1,7 @@
-//! Decides when a leader sends heartbeats, and answers them. In openraft both depend on the disks: a follower
-//! answers only when all earlier entries and votes are synced, and the time that a new leader spends on saving
-//! votes counts as time without a quorum. Syncs that take longer than an election timeout would then cost each
-//! leader its quorum.
+//! Decides when a leader sends heartbeats, and answers them on followers. In openraft, both depend
+//! on the disk: a follower responds only when all earlier entries and votes are fsynced, and the
+//! time that a new leader spends saving votes counts as time without a quorum. Without this module,
+//! fsyncs that take longer than an election timeout would make every leader lose its quorum.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,24 +19,26 @@ use crate::core::progress::Progress;
 use crate::core::types::{RaftLogId, TypeConfig, storage_log_id};
 use crate::storage::state_machine::Raft;
 
-/// A leader without a quorum is silent for this many election timeouts, so that the members it still reaches
-/// can elect another one. Then it tries for as long, and so on.
+/// A leader without a quorum stops sending heartbeats for this many election timeouts, so that the
+/// members that it still reaches can elect another leader. It then sends heartbeats for the same
+/// time, and keeps alternating.
 const SILENT_ELECTION_TIMEOUTS: u32 = 2;
 
-/// For how many election timeouts a member answers in openraft's place. A disk that makes no progress for
-/// longer makes the member silent.
+/// For up to this many election timeouts, a member answers heartbeats itself while openraft waits
+/// for the disk. If the disk makes no progress for longer, the member stops answering.
 const SLOW_ELECTION_TIMEOUTS: u32 = 5;
 
-/// The heartbeats of one member. Clones share it.
+/// Sends and answers the heartbeats of this member. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct Heartbeats {
     pub(crate) raft: Raft,
     pub(crate) log: Log,
     pub(crate) progress: Arc<Progress>,
     pub(crate) election_timeout: Duration,
-    /// The arrival of the first heartbeat since openraft's last answer.
+    /// The arrival time of the first heartbeat since openraft last answered one.
     pub(crate) unanswered_since: Arc<Mutex<Option<Instant>>>,
-    /// The rounds that began more than an interval late. As in etcd, they show an overloaded leader.
+    /// The number of heartbeat rounds that began more than one interval late. As in etcd, late
+    /// rounds indicate an overloaded leader.
     pub(crate) late: Arc<AtomicU64>,
 }
 
@@ -99,13 +101,14 @@ impl Heartbeats {
         if !(is_slow && is_empty && self.has_promised(term, previous)) {
             return answer.await;
         }
-        // openraft still has to learn of the leader and of its commit index.
+        // Let openraft finish the request in the background, because it still has to record the
+        // leader and the commit index.
         tokio::spawn(answer);
         Ok(Ok(previous))
     }
 
-    /// Whether an answer promises nothing new: this member is in the leader's term, and has the entry that
-    /// the heartbeat names on disk.
+    /// Whether acknowledging the heartbeat makes no new promise: this member is already in the
+    /// leader's term, and has the entry `previous` on disk.
     fn has_promised(&self, term: u64, previous: Option<RaftLogId>) -> bool {
         let is_written = |id: LogId| {
             self.log.id_at(id.index) == Some(id) && id.index <= self.log.durable().index()
@@ -114,7 +117,7 @@ impl Heartbeats {
     }
 }
 
-/// `late` is the time since the loss of the quorum.
+/// Whether a leader that lost its quorum `late` ago is in a period in which it sends no heartbeats.
 fn is_silent(late: Duration, election_timeout: Duration) -> bool {
     let period = election_timeout * SILENT_ELECTION_TIMEOUTS;
     (late.as_nanos() / period.as_nanos()).is_multiple_of(2)

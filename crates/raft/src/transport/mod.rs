@@ -1,4 +1,5 @@
-//! Consensus between members: openraft's client for the others, and the service that answers them.
+//! The network layer of consensus: openraft's client for other members, and the gRPC service that
+//! handles their requests.
 
 mod commit_notices;
 pub(crate) mod forwarded;

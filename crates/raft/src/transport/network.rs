@@ -1,6 +1,6 @@
-//! openraft's network client. Log entries travel on one long-lived stream per member, heartbeats,
-//! votes and leadership transfers on a second connection, and snapshots on a third. Every wait here
-//! has an end, because openraft sets no timeout on streams.
+//! openraft's network client. Log entries use one long-lived stream per member; heartbeats, votes
+//! and leadership transfers use a second connection, and snapshots a third. Every wait in this
+//! module is bounded, because openraft sets no timeout on streams.
 
 use std::future::Future;
 use std::pin::pin;
@@ -37,14 +37,15 @@ use crate::transport::heartbeat_client::HeartbeatClient;
 /// timeouts. The peer's disk may be slow, but then the leader should rely on other members.
 const REPLY_ELECTION_TIMEOUTS: u32 = 5;
 
-/// A peer that answers heartbeats gets this many times as long.
+/// The reply timeout is multiplied by this factor for a peer that still answers heartbeats.
 const ALIVE_FACTOR: u32 = 60;
 /// Assumed speed of a slow connection, in bytes per second. A request with large entries gets the
 /// additional time that it needs at this speed. Otherwise it would time out and be sent again
 /// without end.
 const SLOW_LINE_BYTES: u64 = 1 << 20;
 
-/// The backoff after a member has rejected a snapshot: up to 32 s.
+/// The initial backoff after a member has rejected a snapshot. The backoff doubles with each
+/// rejection, up to 32 s.
 const REJECTED_PAUSE: Duration = Duration::from_millis(250);
 const REJECTED_DOUBLINGS: u32 = 7;
 
@@ -90,15 +91,17 @@ pub(crate) struct MemberClient {
     network: Network,
     link: Arc<Link>,
     target: u64,
-    /// Only in the client for heartbeats. openraft requires `Sync`.
+    /// Set only in the client that sends heartbeats. The mutex is needed because openraft requires
+    /// `Sync`.
     heartbeats: Option<Mutex<HeartbeatClient>>,
-    /// Snapshots that the member could not store.
+    /// The number of snapshots that the member could not store.
     rejections: u32,
 }
 
 type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
-/// openraft pauses before a retry only after `Unreachable`, not after other errors.
+/// Converts `status` to `Unreachable`, the only error after which openraft backs off before it
+/// retries.
 fn unreachable_error(status: &Status) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(status))
 }
@@ -125,7 +128,8 @@ impl MemberClient {
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> AppendOutcome {
         let begun = Instant::now();
-        // In a heartbeat, openraft puts the last entry here that it knows the member to have.
+        // In a heartbeat, `prev_log_id` is the last entry that the member has acknowledged to
+        // openraft.
         if let Some(previous) = &request.prev_log_id {
             self.link.note_matched(&request.vote, previous.index + 1);
         }
@@ -164,7 +168,8 @@ impl MemberClient {
             let largest_bytes = largest_bytes.clone();
             let count = move |request: AppendEntriesRequest<TypeConfig>| {
                 note_committed(&progress, &request);
-                // The member may hold back its reply to a request that only brings this commit index.
+                // Update the acknowledged commit index before sending, because the member may delay
+                // its reply to a request that only carries a new commit index.
                 if let Some(matched) = link.acknowledged_at_least(&request.vote, 0) {
                     note_acknowledged(&link, &progress, &request.vote, matched);
                 }
@@ -173,11 +178,12 @@ impl MemberClient {
                 unanswered.fetch_add(1, Ordering::AcqRel);
                 message
             };
-            // The first one counts at once: the stream may end before anything is sent.
+            // Count the first request immediately, because the stream may end before anything is
+            // sent.
             futures::stream::iter(first.map(&count)).chain(rest.map(count))
         };
-        // If the replies are dropped, end the request stream too, because its successor takes
-        // entries from the same source.
+        // If the reply stream is dropped, end the request stream too, because the next stream takes
+        // its entries from the same source.
         let (stop_requests, stopped) = oneshot::channel();
         let requests = requests.take_until(stopped);
         let mut client = self.link.bulk();
@@ -186,7 +192,8 @@ impl MemberClient {
             let data_dir = self.network.peers.named_data_dir(self.target, reply.metadata());
             Ok(reply.map(|replies| (replies, data_dir)))
         };
-        // The entries of the last stream may still fill a slow connection.
+        // Monitor the lag while the stream opens too, because the entries of the previous stream
+        // may still saturate a slow connection.
         let mut lag = lagging(
             self.network.transfers.clone(),
             Arc::clone(&self.network.progress.clock),
@@ -218,8 +225,8 @@ impl MemberClient {
     }
 }
 
-/// Ends the requests with this member's leadership. openraft would read on in the log of the next leader,
-/// and panics if that is shorter.
+/// Ends the request stream when this member's leadership ends. Otherwise openraft would continue to
+/// read the log after the next leader has changed it, and panic if that log is shorter.
 fn while_leading<S: Stream + Unpin>(
     progress: Arc<Progress>,
     mut input: S,
@@ -231,9 +238,9 @@ fn while_leading<S: Stream + Unpin>(
     })
 }
 
-/// Waits for the first request; returns it and the stream of the rest. openraft pauses after a
-/// failure only when it is asked for a request, but a call to a member that is down fails before it
-/// asks.
+/// Waits for the first request, and returns it with the stream of the remaining requests. openraft
+/// backs off after a failure only when the request stream is polled, but an RPC to a member that is
+/// down fails before it polls the stream.
 async fn wait_for_first<S: Stream + Unpin>(
     input: S,
 ) -> (Option<S::Item>, impl Stream<Item = S::Item>) {
@@ -250,8 +257,9 @@ fn note_committed(progress: &Progress, request: &AppendEntriesRequest<TypeConfig
     }
 }
 
-/// Records how much of the log up to `matched` is committed. After the term of `vote`, the commit index may
-/// be that of other entries, which replace those that the member has acknowledged.
+/// Records the committed part of the log that the member has acknowledged up to `matched`. Does
+/// nothing once the term of `vote` has ended, because the commit index may then refer to other
+/// entries, which replace the acknowledged ones.
 fn note_acknowledged(link: &Link, progress: &Progress, vote: &Vote, matched: u64) {
     let committed = progress.committed();
     if progress.leading_term() == vote.leader_id.term {
@@ -269,7 +277,8 @@ fn check_result(
     let mut result = wire::decode_append_reply(reply)?;
     if let Err(AppendError::Conflict { log_id, hint }) = &mut result {
         link.check_conflict(vote, log_id.index + 1)?;
-        // A hint could take back an acknowledgment, too.
+        // Drop the conflict hint if the member has acknowledged entries before, because the hint
+        // could also retract an acknowledgment.
         hint.take_if(|_| link.acknowledged_at_least(vote, 0).is_some());
     }
     Ok(result)
@@ -286,15 +295,16 @@ struct AppendReplies {
     data_dir: NamedDataDir,
     /// The number of requests that were sent and not answered yet.
     unanswered: Arc<AtomicU64>,
-    /// Size of the largest request since all were answered.
+    /// The size of the largest request since the last time that no request was unanswered.
     largest_bytes: Arc<AtomicU64>,
     progress: Arc<Progress>,
     link: Arc<Link>,
-    /// The vote of the sending leader; `None` = there is no request.
+    /// The vote of the sending leader; `None` if the stream has no request.
     vote: Option<Vote>,
     rule: Arc<dyn QuorumRule>,
     target: u64,
-    /// The voters of which most must have an entry of this term before openraft learns of one.
+    /// If set, a majority of these voters must have an entry of this term before an acknowledgment
+    /// of such an entry is passed to openraft.
     former_voters: Option<FormerVoters>,
     reply_timeout: Duration,
     lag: BoxFuture<'static, Status>,
@@ -309,7 +319,7 @@ impl AppendReplies {
         Some(result.map_err(|status| {
             self.link.note_failure(&status);
             match status.code() {
-                // A retry at once would fail again.
+                // Make openraft back off, because an immediate retry would fail again.
                 tonic::Code::FailedPrecondition => unreachable_error(&status),
                 _ => RPCError::Network(NetworkError::new(&status)),
             }
@@ -318,21 +328,22 @@ impl AppendReplies {
 
     async fn reply(&mut self) -> Option<Result<AppendResult<TypeConfig>, Status>> {
         let mut message = self.replies.try_next();
-        // In steps, because a request may be sent just before one of them ends.
+        // Wait in short steps, because a request may be sent just before a step ends and must still
+        // get most of the timeout.
         let step = self.reply_timeout / REPLY_ELECTION_TIMEOUTS;
         let mut silence = Duration::ZERO;
         let reply = loop {
             let waited = tokio::select! {
                 biased;
-                // Without a pause, in which the log would grow on.
+                // This error causes no backoff, during which the log would keep growing.
                 status = &mut self.lag => return Some(Err(status)),
                 waited = tokio::time::timeout(step, &mut message) => waited,
             };
             match waited {
                 Ok(Ok(Some(reply))) => break reply,
                 Ok(Ok(None)) if self.unanswered.load(Ordering::Acquire) == 0 => return None,
-                // If this were no error, openraft might begin again where the stream before had begun,
-                // and panic because that part of the log is purged.
+                // Report an error here. Otherwise openraft might restart replication where the
+                // previous stream began, and panic because that part of the log is purged.
                 Ok(Ok(None)) => {
                     let text = "the member has ended a stream of entries without an answer";
                     return Some(Err(Status::failed_precondition(text)));
@@ -340,7 +351,8 @@ impl AppendReplies {
                 Ok(Err(status)) => return Some(Err(status)),
                 // No request is unanswered. An idle stream may stay silent for any time.
                 Err(_) if self.unanswered.load(Ordering::Acquire) == 0 => silence = Duration::ZERO,
-                // Its disk is slow, and a new stream would only bring it the same entries again.
+                // Keep waiting for a member that still answers other RPCs: its disk is slow, and a
+                // new stream would only send it the same entries again.
                 Err(_)
                     if silence < self.reply_timeout * ALIVE_FACTOR
                         && self.link.active_since().is_some()
@@ -374,7 +386,8 @@ impl AppendReplies {
         }
         if let (Ok(Ok(Some(matched))), Some(former)) = (&result, &self.former_voters) {
             let matched = storage_log_id(matched);
-            // An entry of an earlier term commits nothing.
+            // Only an entry of the leader's own term can advance the commit index, so only such an
+            // entry has to wait for the former voters.
             if matched.term == vote.leader_id.term {
                 let waiting = self.rule.wait_for_entries(
                     former,
@@ -491,7 +504,8 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                     error = status.message(),
                     "failed to send database snapshot"
                 );
-                // Its disk is probably full, and each attempt reads the state of two members.
+                // Back off, because the receiver's disk is probably full, and each attempt reads
+                // the state of two members.
                 if status.code() == tonic::Code::DataLoss {
                     let pause = REJECTED_PAUSE * (1 << self.rejections.min(REJECTED_DOUBLINGS));
                     self.rejections += 1;
@@ -523,7 +537,8 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        // Two heartbeats with the default settings: a member that returns should not wait long.
+        // The backoff equals two heartbeat intervals with the default settings, so that a member
+        // that comes back does not wait long.
         let pause = self.network.election_timeout / 5;
         Some(Backoff::new(std::iter::repeat(pause)))
     }
@@ -536,7 +551,8 @@ impl MemberClient {
         is_pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let Network { vote_requests, progress, election_timeout, rule, .. } = &self.network;
-        // The voter would answer both together, and its pre-vote could end a term that its vote wins.
+        // Send no pre-vote while a vote request to this voter is unanswered. The voter would answer
+        // both together, and the granted pre-vote could end the term that the vote has just won.
         if is_pre_vote && vote_requests.is_unanswered(self.target, progress.candidate_term()) {
             return Err(unreachable_error(&Status::unavailable("it still saves its vote")));
         }
@@ -547,7 +563,8 @@ impl MemberClient {
         let reply = if is_pre_vote {
             self.await_reply(*election_timeout, call).await
         } else {
-            // The voter saves its vote before it answers, however long its disk takes.
+            // The request has no timeout and lasts until the term ends, because the voter saves its
+            // vote before it responds, however long its disk takes.
             let term_ends = async {
                 while progress.candidate_term() == term {
                     tokio::time::sleep(*election_timeout).await;
@@ -563,7 +580,8 @@ impl MemberClient {
         let mut response =
             wire::decode_vote_reply(&reply).map_err(|status| unreachable_error(&status))?;
         if progress.knows_other_leader(&response.vote) {
-            // openraft would panic. That leader's own requests bring the verdict.
+            // openraft would panic on a second leader in one term. The admission rule decides the
+            // conflict when that leader's own requests arrive.
             return Err(unreachable_error(&Status::failed_precondition("a term has two leaders")));
         }
         if response.vote_granted {
@@ -571,7 +589,8 @@ impl MemberClient {
             waiting.await.map_err(|status| unreachable_error(&status))?;
         }
         match (response.vote_granted, is_pre_vote) {
-            // A leader that campaigns after a failed hand-over has no slot among the others.
+            // A leader that campaigns after a failed leadership transfer has no campaign slot, so
+            // it does not yield to other voters.
             (true, true) if progress.leading_term() != 0 => {}
             (true, true) => response.vote_granted = !vote_requests.is_superseded(),
             (false, true) => vote_requests.note_refused_pre_vote(),

@@ -44,10 +44,10 @@ use crate::transport::heartbeats::Heartbeats;
 use crate::transport::pipeline::Pipeline;
 use crate::transport::replies::with_repeats_held;
 
-/// Pause between two looks at a log that waits for disk space.
+/// The pause between two checks of a log that is waiting for disk space.
 const WRITTEN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Implements `kelson.peer.Peer` and `kelson.peer.Heartbeats`. Clones share the member.
+/// Implements `kelson.peer.Peer` and `kelson.peer.Heartbeats`. Clones serve the same member.
 #[derive(Clone)]
 pub(crate) struct PeerService {
     pub(crate) raft: Raft,
@@ -99,7 +99,8 @@ impl PeerService {
                     request.and_then(|it| it.map(|it| service.admit_append(it)).transpose());
                 match request {
                     Ok(Some(request)) => {
-                        // A new stream repeats the entries that wait for the disk, and they count already.
+                        // A new stream resends the entries that are still waiting for the disk.
+                        // Their bytes already count against the backlog limit.
                         let last =
                             request.entries.last().map(|entry| storage_log_id(&entry.log_id));
                         let is_repeated = last.is_some_and(|id| {
@@ -151,7 +152,8 @@ impl PeerService {
         self.campaign.signals.heartbeat.notify_one();
         let response = self.heartbeats.answer(request).await.map_err(consensus_stopped)?;
         if !matches!(response, Err(AppendError::HigherVote(_))) {
-            // A heartbeat names only an entry that this member has acknowledged.
+            // A heartbeat refers only to entries that this member has acknowledged, so a missing
+            // entry proves a loss of data.
             let lost = match &response {
                 Err(AppendError::Conflict { log_id, .. }) => Some(storage_log_id(log_id).index),
                 _ => acknowledged.filter(|index| !self.progress.has_reached(*index)),
@@ -175,9 +177,8 @@ impl PeerService {
 
 type Messages<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Waits until the log has the entry at `index` on disk. openraft takes a vote on disk for a sign
-/// that all earlier entries are there, too. But on a full disk the log writes votes ahead of
-/// entries.
+/// Waits until the log has the entry at `index` on disk. openraft assumes that all earlier entries
+/// are durable once a vote is durable, but on a full disk the log writes votes ahead of entries.
 pub async fn wait_until_written(log: &Log, index: u64) {
     while !is_written(log, index) {
         tokio::time::sleep(WRITTEN_CHECK_INTERVAL).await;
@@ -188,7 +189,7 @@ fn is_written(log: &Log, index: u64) -> bool {
     log.durable().index() >= index
 }
 
-/// The leader or candidate that has this member's vote.
+/// Returns the leader or candidate that this member has voted for.
 pub fn followed(raft: &Raft) -> u64 {
     raft.server_metrics().borrow_watched().vote.leader_id.voted_for
 }
@@ -271,7 +272,8 @@ impl Peer for PeerService {
         if message.is_pre_vote && !response.vote_granted {
             self.campaign.signals.refused_candidate.notify_one();
         }
-        // Only voters are noted, so that strangers cannot make the list grow.
+        // Record only the pre-votes granted to voters, so that unknown senders cannot make the list
+        // grow.
         if response.vote_granted
             && message.is_pre_vote
             && self.raft.voter_ids().any(|id| id == from)
@@ -328,8 +330,8 @@ impl Peer for PeerService {
             let checked = data_dir.check();
             async move {
                 checked?;
-                // A caller that has voted in a higher term needs a newer leader: this one may be
-                // deposed.
+                // A caller that has voted in a higher term gets no read index, because this leader
+                // may have been deposed.
                 let index = if request?.voted_term > progress.leading_term() {
                     None
                 } else {

@@ -1,5 +1,6 @@
-//! Passes a leader's requests to openraft as they arrive, and returns the results in order, each after its
-//! sync. openraft's own pipeline takes 64 requests, which would tie throughput to the duration of a sync.
+//! Passes a leader's AppendEntries requests to openraft as they arrive, and returns the results in
+//! order, each after its fsync. openraft's own pipeline holds only 64 requests, which would make
+//! throughput depend on the fsync latency.
 
 use std::sync::Arc;
 
@@ -13,13 +14,14 @@ use crate::core::progress::Progress;
 use crate::core::types::TypeConfig;
 use crate::storage::state_machine::Raft;
 
-/// Memory of a waiting request, beside its entries.
+/// The memory that a waiting request uses in addition to its entries.
 const REQUEST_BYTES: usize = 256;
 
 type Outcome = Result<AppendResult<TypeConfig>, RaftError<TypeConfig>>;
 type Submitted = (MaybeDone<BoxFuture<'static, Outcome>>, OwnedSemaphorePermit);
 
-/// All streams of a member share its bound.
+/// The pipeline for incoming entries. All replication streams to this member share its limit on the
+/// bytes in flight.
 #[derive(Clone)]
 pub(crate) struct Pipeline {
     raft: Raft,
@@ -33,7 +35,8 @@ impl Pipeline {
         Self { raft, progress, room: Arc::new(Semaphore::new(bytes_max as usize)), bytes_max }
     }
 
-    /// Each request comes with its size. The results end after the first refusal.
+    /// Submits `requests`, each paired with its size in bytes, and returns the stream of results.
+    /// That stream ends after the first refusal.
     pub(crate) fn run(
         self,
         requests: impl Stream<Item = (AppendEntriesRequest<TypeConfig>, usize)> + Send + 'static,
@@ -49,7 +52,8 @@ impl Pipeline {
                 submitted.send(request).ok();
             }
         };
-        // It outlives the stream, because the entries of a broken one still wait in memory.
+        // This future outlives the stream, because the entries of a broken stream still occupy
+        // memory until they are written.
         let finish = async move {
             while let Some((mut outcome, _room)) = waiting.recv().await {
                 (&mut outcome).await;
@@ -80,8 +84,8 @@ impl Pipeline {
         drop(blocked);
         let raft = self.raft.clone();
         let mut outcome = maybe_done(async move { raft.append_entries(request).await }.boxed());
-        // The first poll puts it into openraft's queue. If that is full, it may be overtaken, which
-        // the leader sees as a conflict.
+        // The first poll puts the request into openraft's queue. If the queue is full, a later
+        // request may overtake this one, which the leader sees as a conflict.
         tokio::task::unconstrained(&mut outcome).now_or_never();
         (outcome, room)
     }

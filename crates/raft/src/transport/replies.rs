@@ -1,6 +1,7 @@
-//! Decides when a follower's replies to entries leave. After each commit the leader sends a request without
-//! entries, and the reply to it repeats the one before. No write waits for that reply, but it would wake
-//! the leader, so it leaves together with the next one that says something new.
+//! Decides when a follower sends its replies on a replication stream. After each commit the leader
+//! sends a request without entries, and the reply to that request is identical to the previous
+//! reply. No write waits for such a reply, but it would wake the leader, so it is delayed until the
+//! next reply that differs.
 
 use std::collections::VecDeque;
 use std::task::{Poll, ready};
@@ -9,8 +10,9 @@ use std::time::Duration;
 use futures::{FutureExt, Stream, StreamExt};
 use tokio::time::{Instant, sleep};
 
-/// The same replies in the same order. Repeated ones wait for another reply, but at most for `timeout`,
-/// because the leader gives up a stream on which a request stays unanswered.
+/// Passes on `replies` in order, but delays a reply that repeats the previous one until a different
+/// reply follows. The delay is at most `timeout`, because the leader closes a stream on which a
+/// request stays unanswered.
 pub(super) fn with_repeats_held<T: Clone + PartialEq, E>(
     replies: impl Stream<Item = Result<T, E>>,
     timeout: Duration,
