@@ -1,12 +1,12 @@
-//! What a migration from etcd plugs into consensus. The crate `kelson-migration` implements all of it, and
-//! [`crate::Hooks`] brings it to a member at the start.
+//! The extension points through which a migration from etcd takes part in consensus. The crate
+//! `kelson-migration` implements all of them, and [`crate::Hooks`] passes them to a member at
+//! startup.
 //!
-//! | hook | task |
-//! |---|---|
-//! | [`SecondLog`] | gets each change of the log first, during a rollback window |
-//! | [`PendingFiles`] | keeps the member from writing while its data still belong to etcd |
-//! | [`EntryOf`], [`ChangeRule`], [`QuorumRule`] | the policy of a mixed cluster: what enters the log, and whose consent counts |
-//! | [`PeerAdapter`] | speaks to the members that do not run Kelson |
+//! - [`SecondLog`] receives each change of the log first, during a rollback window.
+//! - [`PendingFiles`] prevents the member from writing while its data still belongs to etcd.
+//! - [`EntryOf`], [`ChangeRule`] and [`QuorumRule`] are the policy of a mixed cluster: which
+//!   entries may enter the log, and which members must agree.
+//! - [`PeerAdapter`] communicates with the members that do not run Kelson.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,66 +25,74 @@ use tonic::body::Body;
 use crate::core::connect::PeerConnector;
 use crate::core::types::{Commands, Entry, Membership, Payload, TypeConfig, Vote};
 
-/// A copy of the log in another form. It hears of each operation before the log gets it.
+/// A copy of the log in another format. Each log operation is passed to the copy before it is
+/// passed to the log itself.
 pub trait SecondLog: Send + Sync {
-    /// The log gets this entry.
+    /// Called before `entry` is appended to the log.
     fn append(&self, entry: &Entry);
-    /// The log gets this vote.
+    /// Called before `vote` is saved in the log.
     fn vote(&self, vote: &Vote);
-    /// The entries up to `index` are committed.
+    /// Called to report that the entries up to `index` are committed.
     fn commit(&self, index: u64);
-    /// The log drops the entries after `index`.
+    /// Called before the entries after `index` are removed from the log.
     fn truncate_after(&self, index: u64);
-    /// A received snapshot has replaced the state. Blocks.
+    /// Called after a received snapshot has replaced the state. This method blocks.
     fn renew_after_snapshot(&self);
-    /// The task that maintains the copy. The member aborts it at the shutdown.
+    /// Returns the background task that maintains the copy. The member aborts the task at shutdown.
     fn keep(self: Arc<Self>) -> BoxFuture<'static, ()>;
-    /// The log and the state are closed. Blocks.
+    /// Called after the log and the state have been closed. This method blocks.
     fn close(&self);
 }
 
-/// The files from which a member was made, while they are still in place. Dropping this unlocks them.
+/// The etcd files from which a member's data was converted, while they are still in their original
+/// place. Dropping this value unlocks the files.
 pub trait PendingFiles: Send + Sync {
-    /// Lets the next start move the files aside.
+    /// Permits the next startup to move the files aside.
     fn allow(&self);
 }
 
-/// Makes the entry for one command in a mixed cluster, or says why some member could not apply it.
+/// Builds the log entry for one command in a mixed cluster of etcd and Kelson members. Returns an
+/// error if some member could not apply the command.
 pub type EntryOf = fn(&Reader, &Command) -> Result<Commands, Error>;
 
-/// How the leader of a mixed cluster changes the members.
+/// The rules by which the leader of a mixed cluster of etcd and Kelson members changes the
+/// membership.
 #[tonic::async_trait]
 pub trait ChangeRule: Send + Sync {
-    /// The single entry for a change, after the applied membership. It has no membership if the change is
-    /// rejected.
+    /// Builds the single log entry for `change`, based on the applied membership. If the change is
+    /// rejected, the entry contains no membership.
     fn translate(&self, change: Change) -> Result<Payload, Error>;
 
-    /// Returns once this member can commit `next`.
+    /// Waits until this member is able to commit the membership `next`.
     ///
     /// # Errors
-    /// `NotLeader`: ask the next leader. `UnhealthyCluster`: too few of the new voters follow.
+    /// `NotLeader`: retry with the next leader. `UnhealthyCluster`: too few of the new voters
+    /// follow this leader.
     async fn prepare(&self, next: &Membership) -> Result<(), Error>;
 
-    /// The committed entry at `index` has removed `member`.
+    /// Called after the entry at `index`, which removes `member`, has been committed.
     fn take_leave(&self, member: u64, index: u64);
 }
 
-/// The voters before a change that is not applied.
+/// The voters from before a membership change that is not applied yet.
 pub struct FormerVoters {
-    /// All of them.
+    /// The ids of all former voters.
     pub ids: BTreeSet<u64>,
-    /// The one that the change removes, unless it is this member.
+    /// The voter that the change removes, unless that voter is this member.
     pub leaving: Option<u64>,
 }
 
-/// A second majority that a candidate or a new leader may need. openraft sees a vote or an acknowledgment only
-/// after the rule has let it pass.
+/// Requires a second majority, among the voters from before a membership change, for a candidate or
+/// a new leader. A vote or an acknowledgment is passed to openraft only after this rule has
+/// accepted it.
 #[tonic::async_trait]
 pub trait QuorumRule: Send + Sync {
-    /// The voters whose majority the first entry of `term` needs, too.
+    /// Returns the former voters, if a majority of them must also acknowledge the first entry of
+    /// `term`.
     fn former_voters(&self, term: u64) -> Result<Option<FormerVoters>, Status>;
 
-    /// Records a vote for `request`, and waits until most of the former voters have given theirs.
+    /// Records that `voter` has granted `request`, and waits until a majority of the former voters
+    /// has granted it.
     async fn wait_for_votes(
         &self,
         request: &VoteRequest<TypeConfig>,
@@ -93,8 +101,8 @@ pub trait QuorumRule: Send + Sync {
         timeout: Duration,
     ) -> Result<(), Status>;
 
-    /// Records that a voter has the entry of this leader's term at `index`, and waits until most of the
-    /// former voters have one.
+    /// Records that `voter` has the entry at `index`, which is of this leader's term, and waits
+    /// until a majority of the former voters has an entry of that term.
     async fn wait_for_entries(
         &self,
         former: &FormerVoters,
@@ -105,13 +113,15 @@ pub trait QuorumRule: Send + Sync {
     ) -> Result<(), Status>;
 }
 
-/// Speaks another protocol with other members. It takes over their [`crate::Route`]s, so no caller notices.
+/// Communicates with other members in another protocol. The adapter takes over the
+/// [`crate::Route`]s to these members, so it is transparent to callers.
 #[tonic::async_trait]
 pub trait PeerAdapter: Send + Sync {
-    /// Answers a request of that protocol on a peer listener.
+    /// Handles a request in the adapter's protocol that arrived on a peer listener.
     async fn answer(self: Arc<Self>, request: http::Request<Body>) -> http::Response<Body>;
 
-    /// The view of the cluster that the member at `url` has, if it speaks that protocol.
+    /// Asks the member at `url` for its view of the cluster. Returns `None` if that member does not
+    /// respond in the adapter's protocol.
     async fn describe(&self, connect: &PeerConnector, url: &str) -> Option<DescribeReply>;
 
     /// Ends all tasks and streams.

@@ -1,5 +1,6 @@
-//! What `kelson-migration` and `kelson-member` need beyond the API of a [`crate::Node`]: the types and encodings of
-//! the log, and the parts of a member. No other crate uses this.
+//! The items that `kelson-migration` and `kelson-member` need beyond the API of [`crate::Node`]:
+//! the types and encodings of the log, and the components of a member. No other crate uses this
+//! module.
 
 pub use crate::admission::contradict;
 pub use crate::core::abort::abort;

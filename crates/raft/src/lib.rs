@@ -1,27 +1,28 @@
-//! Raft consensus for Kelson, built on openraft. [`Node`] is the entry point: it runs consensus on an open
-//! log and state, and returns the result of a command once it is applied locally.
+//! Raft consensus for Kelson, built on openraft. [`Node`] is the entry point: it runs consensus on
+//! an open log and state, and returns the result of a command once it is applied locally.
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `core`: what everything else uses: openraft's types, their encoding, settings, errors.
-//! - `hooks`: what a migration from etcd plugs into consensus.
-//! - `admission`: the rule that keeps out members that lost data, and former incarnations.
+//! - `core`: shared definitions: openraft's types, their encoding, settings and errors.
+//! - `hooks`: the extension points for a migration from etcd.
+//! - `admission`: the rule that refuses members that lost data or predate a restore.
 //! - `peers`: the other members: their URLs, their identities and the connections to them.
 //! - `storage`: openraft's log and state machine, the callers that wait for them, the status.
 //! - `snapshot`: sends and receives the whole state, and purges the log that it replaces.
 //! - `requests`: passes writes and linearizable reads to the leader.
-//! - `membership`: elections, hand-overs and membership changes.
-//! - `transport`: openraft's messages to other members, and the service that answers theirs.
-//! - `node`: a running member: starts all of the above and passes each call on.
-//! - `internals`: what the crates for migration and for the start need of the above.
+//! - `membership`: elections, leadership transfers and membership changes.
+//! - `transport`: sends openraft's messages to other members, and handles their messages.
+//! - `node`: a running member, which starts all of the above and delegates to it.
+//! - `internals`: the items that `kelson-migration` and `kelson-member` need.
 //!
 //! A write passes `proposer` (admission, batching) -> openraft -> `log_store` (fsync on the log's
 //! writer thread) -> openraft (commit) -> `state_machine` (apply) -> the caller, which is
 //! registered in `waiters`. A linearizable read first passes `reads`, where the leader asks a
 //! quorum (`read_index`) whether it still leads. The caller then reads the store itself.
 //!
-//! Only this crate and `kelson-migration` name openraft, and only `codec` defines how consensus data is encoded on disk.
-//! The crate does not talk to clients and does not decide what a command does.
+//! Only this crate and `kelson-migration` depend on openraft, and only `codec` defines how
+//! consensus data is encoded on disk. The crate does not communicate with clients and does not
+//! decide what a command does.
 
 mod admission;
 mod core;

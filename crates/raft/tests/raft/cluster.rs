@@ -36,8 +36,9 @@ async fn every_member_writes_and_reads() {
     }
 }
 
-/// A leader that is isolated with a minority does not know for a while that it was deposed. Neither
-/// it nor a member that asks it may answer from its own state.
+/// A leader that is isolated with a minority does not notice for a while that it was deposed.
+/// Neither the leader nor a follower that asks it for a read index may serve a read from its local
+/// state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_minority_with_the_old_leader_reads_nothing_stale() {
     let test_cluster = TestCluster::new();
@@ -104,7 +105,8 @@ async fn the_loss_of_the_leader_loses_nothing() {
     }
 }
 
-/// If clients got an error that tells them to retry, they would not free space.
+/// Clients of a follower must get `NoSpace` when the leader's disk is full. If they got a retryable
+/// error instead, they would not free any space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_a_follower_learn_that_the_leaders_disk_is_full() {
     let test_cluster = TestCluster::new();
@@ -357,7 +359,8 @@ async fn an_emptied_member_is_refused() {
 mod slow {
     use super::*;
 
-    /// openraft lets a removed leader lead a little longer, and panics if it then changes the membership.
+    /// openraft keeps a removed leader in its role for a short time, and panics if that leader then
+    /// changes the membership.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_removed_leader_leaves_a_further_change_to_the_next() {
         let (_listener, url) = bind().await;
@@ -377,7 +380,8 @@ mod slow {
                 _ => MemberChange::Remove(id),
             };
             gone.node.change_members(MemberChange::Remove(gone.id())).await.expect("removed");
-            // No member listens to a removed one, so the change waits for its timeout.
+            // The other members refuse requests from a removed member, so the change can only time
+            // out.
             let late = gone.node.change_members(change.clone());
             let late = tokio::time::timeout(Duration::from_secs(1), late).await;
             assert!(!matches!(late, Ok(Ok(_))), "{kind}: a removed member has made a change");

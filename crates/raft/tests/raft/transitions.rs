@@ -11,7 +11,7 @@ use crate::support::{
     Member, TestCluster, bind, eventually, leader, put_until_accepted, ready, slow_connector,
 };
 
-/// Adds a voter through a member, starts it, and waits for its vote.
+/// Adds a voter through the member `through`, starts the new member, and waits until it is a voter.
 async fn join(test_cluster: &TestCluster, through: &Member, name: &str) -> Member {
     let (listener, url) = bind().await;
     let add = MemberChange::Add { peer_urls: vec![url.clone()], is_learner: false };
@@ -23,14 +23,14 @@ async fn join(test_cluster: &TestCluster, through: &Member, name: &str) -> Membe
     let joined = Member::start(config, listener).await;
     eventually(|| through.node.voters().contains(&id).then_some(())).await;
     ready(&joined).await;
-    // While the membership is joint, the old voters are needed, too.
+    // Wait for the joint configuration to end, because until then the old voters are needed too.
     eventually(|| (!joined.node.status().awaits_vote).then_some(())).await;
     joined.publish().await;
     joined
 }
 
 /// A restored volume or machine has a copy of the data directory from a time when this member was
-/// the only one.
+/// the only member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_sole_voter_on_an_older_copy_leads_nobody() {
     let test_cluster = TestCluster::new();
@@ -122,8 +122,8 @@ async fn a_removal_is_told_as_made_although_leadership_moves_within_it() {
     }
 }
 
-/// With `--force-new-cluster`, the member keeps the peer URLs from the log, although its flags have
-/// others and it has not applied that log entry yet.
+/// With `--force-new-cluster`, the member keeps the peer URLs from the log, although its flags list
+/// different URLs and it has not applied that log entry yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_that_is_forced_to_be_alone_is_listed_as_a_voter() {
     let test_cluster = TestCluster::steady();
@@ -157,8 +157,8 @@ async fn a_learner_that_is_forced_to_be_alone_is_listed_as_a_voter() {
     alone.stop().await;
 }
 
-/// A member joins while the only voter still applies its log at a start. The voter must not take the
-/// new member for one that has lost its data.
+/// A member joins while the sole voter is still applying its log at startup. The voter must not
+/// mistake the new member for one that has lost its data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_joins_one_that_is_just_starting() {
     let test_cluster = TestCluster::steady();
@@ -202,7 +202,7 @@ async fn a_removed_member_proves_nothing_against_the_one_that_stayed() {
     let listener = TcpListener::bind(address).await.expect("the port is free again");
     let second = Member::start(away, listener).await;
     let listener = TcpListener::bind(address_of_first).await.expect("the port is free again");
-    // The removed member asks this one for its vote at least once in this time.
+    // The removed member requests the sole voter's vote at least once during this wait.
     let config = NodeConfig { sole_voter_wait: Duration::from_secs(3), ..config };
     let first = Member::start(config, listener).await;
     put_until_accepted(&first, "key").await;

@@ -23,8 +23,8 @@ const SOON: Duration = Duration::from_secs(25);
 /// others may need its vote.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_member_that_reaches_a_majority_is_enough() {
-    // A name, and whether the link between two members stays open. Members are numbered from the
-    // old leader, which is 0.
+    // Each shape has a name, and a function that returns whether the link between two members stays
+    // open. Members are numbered from the old leader, which is 0.
     type Shape = (&'static str, fn(usize, usize) -> bool);
     let shapes: [Shape; 3] = [
         ("all see one only", |a, b| a == 1 || b == 1),
@@ -102,7 +102,8 @@ async fn a_leader_goes_on_if_its_successor_does_not_answer() {
     }
 }
 
-/// The target answers but gets no entries, so it cannot take over, and no other voter could be elected.
+/// The target of the transfer responds but receives no entries, so it cannot take over, and there
+/// is no other voter to elect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_successor_cannot_take_over_is_elected_again() {
     let test_cluster = TestCluster::new();
@@ -129,7 +130,8 @@ async fn a_leader_whose_successor_cannot_take_over_is_elected_again() {
     }
 }
 
-/// Closes each connection that sends much at once, while `is_limited`.
+/// Returns a connector that closes any connection on which a large message is sent while
+/// `is_limited` is true.
 fn connector_of_short_messages(is_limited: Arc<AtomicBool>) -> PeerConnector {
     Arc::new(move |url| {
         let connecting = plain_connector()(url);

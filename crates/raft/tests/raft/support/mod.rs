@@ -359,7 +359,7 @@ pub(crate) fn slow_connector(delay: Duration) -> PeerConnector {
     })
 }
 
-/// Carries bytes one way until either end closes.
+/// Copies bytes in one direction, with a delay, until either end closes.
 async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, delay: Duration) {
     let mut bytes = vec![0; 1 << 16];
     while let Ok(count @ 1..) = from.read(&mut bytes).await {
