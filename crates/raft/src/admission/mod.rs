@@ -52,7 +52,7 @@ pub(crate) enum Record {
 pub(crate) struct Sender {
     pub(crate) id: u64,
     /// Whether the sender's id is unknown to this member.
-    pub(crate) is_stranger: bool,
+    pub(crate) is_unknown: bool,
     pub(crate) incarnation: Option<Incarnation>,
     /// Whether the sender has served clients, according to the sender itself.
     pub(crate) has_served: bool,
@@ -133,7 +133,7 @@ impl Admission {
         // An unknown sender may have joined a bootstrapped cluster later, with the state of an
         // etcd.
         let began_empty =
-            is_restored(own.incarnation) || own.incarnation.is_some() && !sender.is_stranger;
+            is_restored(own.incarnation) || own.incarnation.is_some() && !sender.is_unknown;
         match (sender.record, sender.claim) {
             // The sender may have lost its data, so its claims about this member are ignored.
             (OtherDirectory, _) => Verdict::Refuse,
@@ -149,10 +149,10 @@ impl Admission {
             }
             // A sole voter has added every other member itself. If an unknown member has a record
             // of this directory, the directory is therefore an older copy.
-            (_, Some(SameDirectory)) if own.is_sole_voter && sender.is_stranger => {
+            (_, Some(SameDirectory)) if own.is_sole_voter && sender.is_unknown => {
                 Verdict::Fenced(Fence::Reverted)
             }
-            (_, Some(Served)) if own.is_sole_voter && sender.is_stranger => {
+            (_, Some(Served)) if own.is_sole_voter && sender.is_unknown => {
                 self.add_witness(own, sender.id)
             }
             // One of the two members has the other on record as an etcd. The other was restored or
@@ -168,7 +168,7 @@ impl Admission {
                 if is_restored(own.incarnation)
                     && own.has_served
                     && sender.has_served
-                    && !sender.is_stranger =>
+                    && !sender.is_unknown =>
             {
                 Verdict::Refuse
             }

@@ -348,7 +348,7 @@ impl Run {
         };
         let request = Sender {
             id: from as u64,
-            is_stranger: own.is_sole_voter,
+            is_unknown: own.is_sole_voter,
             incarnation: sender.incarnation,
             has_served: sender.published[from].is_some(),
             record: own.record(from, sender),

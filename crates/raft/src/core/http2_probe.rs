@@ -71,10 +71,10 @@ fn of_http1(text: &str) -> Http2Answer {
     if head.clone().filter(|line| !line.starts_with("Date: ")).eq(GO_REFUSAL) {
         return Http2Answer::Refused;
     }
-    let telling =
+    let summary =
         head.enumerate().filter(|(number, line)| *number == 0 || line.starts_with("Server: "));
-    let telling = Vec::from_iter(telling.map(|(_, line)| line)).join(", ");
-    let shown = String::from_iter(telling.chars().take(80));
+    let summary = Vec::from_iter(summary.map(|(_, line)| line)).join(", ");
+    let shown = String::from_iter(summary.chars().take(80));
     Http2Answer::Proxy(format!("it answers HTTP/2 with {shown:?}"))
 }
 

@@ -38,7 +38,7 @@ pub struct Progress {
     round_trip: Mutex<(Duration, Instant)>,
     /// When the status task last ran. It runs on the consensus thread, so an old value shows that
     /// the thread is stalled.
-    pub(crate) looked: Mutex<Instant>,
+    pub(crate) status_checked: Mutex<Instant>,
     shown: ShownStatus,
     pub(crate) failures: LeaderFailures,
     pub(crate) disk: DiskBacklog,
@@ -197,7 +197,7 @@ impl Progress {
             },
             contact: LeaderContact::default(),
             round_trip: Mutex::new((Duration::ZERO, Instant::now())),
-            looked: Mutex::new(Instant::now()),
+            status_checked: Mutex::new(Instant::now()),
             shown: ShownStatus {
                 term: AtomicU64::new(voted_term),
                 is_learner: AtomicBool::new(false),

@@ -179,7 +179,7 @@ pub(crate) struct Signals {
     /// The last message from the leader before its host stopped responding.
     pub(super) vanished_after: Mutex<Option<Heard>>,
     /// The last term in which this member has ended its leader's lease early.
-    pub(super) unleased_term: AtomicU64,
+    pub(super) lease_ended_term: AtomicU64,
     pub(crate) refused_candidate: Notify,
     /// Notified when a heartbeat arrives.
     pub(crate) heartbeat: Notify,

@@ -64,7 +64,7 @@ impl Campaign {
         self.wait_for_probe().await;
         !self.end_lease_if_gone().await
             && self.has_lease()
-            && self.signals.unleased_term.load(SeqCst) == self.progress.voted_term()
+            && self.signals.lease_ended_term.load(SeqCst) == self.progress.voted_term()
     }
 
     /// Waits until a new message from the leader arrives or the leader is detected as lost. The
@@ -110,7 +110,7 @@ impl Campaign {
             return false;
         }
         let has_crashed = self.progress.failures.crashed_term.load(SeqCst) == term;
-        if self.signals.unleased_term.swap(term, SeqCst) != term {
+        if self.signals.lease_ended_term.swap(term, SeqCst) != term {
             let name = crate::member_name(&self.peers.binaries().reader, leader);
             let detail = match has_crashed {
                 true => {

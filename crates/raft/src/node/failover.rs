@@ -77,7 +77,7 @@ impl Node {
     /// Logs the event that this member has transferred leadership to `target`. In the message,
     /// `reason` follows the word "because".
     pub fn tell_hand_over(&self, target: u64, reason: &str) {
-        self.inner.succession.tell(target, reason, None);
+        self.inner.succession.log_transfer(target, reason, None);
     }
 
     /// The time at which this member, as leader, sent the last message that a quorum has

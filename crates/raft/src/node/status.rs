@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use super::{Inner, Node};
 use crate::core::ids::{LogIndex, MemberId};
 use crate::core::types::{RaftLogId, storage_log_id};
-use crate::storage::status::{LeaderSigns, NodeCounters, Status};
+use crate::storage::status::{LeaderLiveness, NodeCounters, Status};
 
 impl Node {
     /// This member's current view of its cluster. The status shows a leader only if there was
@@ -17,7 +17,7 @@ impl Node {
         let Inner { raft, progress, election_timeout, .. } = &*self.inner;
         let status = self.inner.status.borrow().clone();
         let mut status = status.with_positions(progress);
-        status.drop_silent_leader(LeaderSigns::now(raft, progress, *election_timeout));
+        status.drop_silent_leader(LeaderLiveness::now(raft, progress, *election_timeout));
         // A new voter is a learner in Raft until it has caught up. Clients see what was requested,
         // which is in the members table.
         let id = self.inner.member_id;

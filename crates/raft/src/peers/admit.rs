@@ -120,7 +120,7 @@ impl Peers {
         };
         let sender = Sender {
             id,
-            is_stranger: !self.inner.knows_member(id),
+            is_unknown: !self.inner.knows_member(id),
             incarnation: metadata
                 .get(INCARNATION)
                 .and_then(|it| it.to_str().ok()?.parse().ok())
@@ -184,7 +184,7 @@ impl Peers {
         };
         let sender = Sender {
             id,
-            is_stranger: is_doubted && reader.members().iter().all(|member| member.id != id),
+            is_unknown: is_doubted && reader.members().iter().all(|member| member.id != id),
             incarnation: None,
             has_served: served.as_ref().is_none_or(|served| served.contains(&id)),
             record,

@@ -282,8 +282,8 @@ impl Peers {
             // A founding member that was replaced and later emptied computes its original id again,
             // while the other members still address its replacement at this URL. Their request lets
             // the admission rule fence it.
-            let are_strangers = !inner.knows_member(from) && !inner.knows_member(to);
-            if inner.progress.is_sole_voter() && are_strangers && is_later() {
+            let are_unknown = !inner.knows_member(from) && !inner.knows_member(to);
+            if inner.progress.is_sole_voter() && are_unknown && is_later() {
                 drop(self.admit_request(from, metadata));
             }
             return Err(misdialed(format!(

@@ -58,7 +58,7 @@ impl Moved {
     /// Keeps the addresses in effect beyond `change`, the membership change in etcd's format that
     /// is applied next, unless no address is left to write after it. `term` is this member's
     /// current term. This method blocks.
-    pub(crate) fn outlive(
+    pub(crate) fn renew_for_change(
         &self,
         id: LogId,
         change: &MembersChange,
@@ -74,7 +74,7 @@ impl Moved {
 
     /// Keeps the addresses in effect beyond the snapshot that is installed next in a mixed cluster,
     /// unless no address is left to write after it. `after` is the snapshot's members table.
-    pub(crate) fn outlive_snapshot(&self, id: LogId, after: &[Member]) -> Result<(), OpenError> {
+    pub(crate) fn renew_for_snapshot(&self, id: LogId, after: &[Member]) -> Result<(), OpenError> {
         let Some(addresses) = self.renewed(id).filter(|_| self.reader.is_mixed()) else {
             return Ok(());
         };
@@ -101,7 +101,7 @@ impl Moved {
         // Ignore updates of rows that did not have their new URLs yet: such an update may come from
         // an earlier readdress, which this member missed.
         before.retain(|row| is_later || addresses.peer_urls.get(&row.id) == Some(&row.peer_ur_ls));
-        take_updates(&mut addresses.peer_urls, &before, after);
+        merge_updates(&mut addresses.peer_urls, &before, after);
         let has_unwritten = unwritten(after, &addresses.peer_urls).next().is_some();
         if let Some(dir) = self.data_dir.upgrade().filter(|_| has_unwritten) {
             addresses.write(&dir)?;
@@ -138,7 +138,7 @@ fn unparked(rows: &[Member], moved: &PeerUrls) -> Option<PeerUrls> {
 
 /// Copies the URLs that changed between `before` and `after` into `peer_urls`, because a later
 /// `member update` takes precedence over `kelson readdress`.
-fn take_updates(peer_urls: &mut PeerUrls, before: &[Member], after: &[Member]) {
+fn merge_updates(peer_urls: &mut PeerUrls, before: &[Member], after: &[Member]) {
     for new in after.iter().filter(|new| new.peer_ur_ls != [PARKED]) {
         if before.iter().any(|row| row.id == new.id && row.peer_ur_ls != new.peer_ur_ls) {
             peer_urls.insert(new.id, new.peer_ur_ls.clone());

@@ -86,7 +86,7 @@ impl Drop for Unsettled {
 }
 
 /// The batches that the leader has received in its term, each with a `T` that provides its outcome.
-pub(crate) struct Taken<T> {
+pub(crate) struct ReceivedBatches<T> {
     term: Term,
     processes: BTreeMap<u64, Process<T>>,
 }
@@ -96,7 +96,7 @@ struct Process<T> {
     batches: BTreeMap<u64, T>,
 }
 
-impl<T> Default for Taken<T> {
+impl<T> Default for ReceivedBatches<T> {
     fn default() -> Self {
         Self { term: Term(0), processes: BTreeMap::new() }
     }
@@ -113,7 +113,7 @@ pub(crate) enum Verdict<T> {
     Unknown,
 }
 
-impl<T: Clone> Taken<T> {
+impl<T: Clone> ReceivedBatches<T> {
     /// Checks whether a batch for `term` is a duplicate, and records `outcome` for it if it is not.
     /// `leading` is the term in which this member is currently leader.
     pub(crate) fn take(
@@ -158,7 +158,7 @@ mod tests {
         let mut repeats = 0;
         for seed in 0..2000 {
             let mut random = fastrand::Rng::with_seed(seed);
-            let mut taken = Taken::default();
+            let mut taken = ReceivedBatches::default();
             let mut leading = Term(1);
             let mut numbering = Numbering::new(0);
             let mut unsettled = Vec::new();
@@ -175,7 +175,7 @@ mod tests {
                     3 if random.u8(..8) == 0 => {
                         leading = Term(*random.choice(&[0, 2]).expect("one of two"));
                         if random.bool() {
-                            taken = Taken::default();
+                            taken = ReceivedBatches::default();
                         }
                     }
                     4 if !unsettled.is_empty() => {
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn the_memory_of_the_leader_is_bounded_and_ends_with_its_term() {
-        let mut taken = Taken::default();
+        let mut taken = ReceivedBatches::default();
         let mut take = |term, leading, process, number, lowest| {
             taken.take(Term(term), Term(leading), BatchNumber { process, number, lowest }, ())
         };

@@ -108,7 +108,7 @@ impl Outgoing {
                 Ok(reply) => return wire::decode_vote(reply.vote.as_ref()),
                 Err(status) => status,
             };
-            match self.lacked_chunk(link).await {
+            match self.resume_position(link).await {
                 Some(lacked) if lacked > chunk => (chunk, progressed) = (lacked, Instant::now()),
                 Some(_) if progressed.elapsed() < CHUNK_TIMEOUT => {}
                 _ => return Err(broken),
@@ -119,7 +119,7 @@ impl Outgoing {
 
     /// Asks the receiver for the next chunk that it needs. Returns `None` if the transfer cannot be
     /// resumed.
-    async fn lacked_chunk(&self, link: &Link) -> Option<u64> {
+    async fn resume_position(&self, link: &Link) -> Option<u64> {
         let deadline = Instant::now() + CHUNK_TIMEOUT;
         while Instant::now() < deadline {
             tokio::time::sleep(RESUME_PAUSE).await;

@@ -23,10 +23,10 @@ const CATCH_UP_ENTRIES: u64 = 5_000;
 /// The entries that are kept for offline members may use at most the size of the volume divided by
 /// this number.
 const VOLUME_FRACTION: u64 = 16;
-/// If the free space is below `TIGHT_RESERVES` times the disk reserve, a growing log is checked
-/// `HASTE` times as often.
-const TIGHT_RESERVES: u64 = 8;
-const HASTE: u32 = 10;
+/// If the free space is below `LOW_SPACE_RESERVES` times the disk reserve, a growing log is checked
+/// `LOW_SPACE_SPEEDUP` times as often.
+const LOW_SPACE_RESERVES: u64 = 8;
+const LOW_SPACE_SPEEDUP: u32 = 10;
 
 /// The minimum time over which a member's lag is measured. Shorter stalls do not indicate its
 /// throughput.
@@ -136,9 +136,10 @@ pub(crate) async fn run(raft: Raft, reader: Reader, transfers: Transfers, retent
         // Check more often when space is low: on a small volume, the entries of two check intervals
         // would use up the space that the data needs.
         let is_busy = (log.last_id(), purged) != before || snapshot < purge_index;
-        if is_busy && disk.is_some_and(|disk| disk.free_bytes < TIGHT_RESERVES * disk.wanted_bytes)
+        if is_busy
+            && disk.is_some_and(|disk| disk.free_bytes < LOW_SPACE_RESERVES * disk.wanted_bytes)
         {
-            pause /= HASTE;
+            pause /= LOW_SPACE_SPEEDUP;
         }
     }
 }

@@ -23,16 +23,16 @@ pub(super) struct Leaders {
 struct Last {
     id: u64,
     name: String,
-    sign: Instant,
+    contact: Instant,
     is_lost: bool,
 }
 
 /// The current leader, as observed by this member.
-pub(super) struct Sighting {
+pub(super) struct ObservedLeader {
     pub(super) id: u64,
     pub(super) term: u64,
     /// When this member last heard from the leader or, if this member is the leader, from a quorum.
-    pub(super) sign: Instant,
+    pub(super) contact: Instant,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl Leaders {
     /// election timeout.
     pub(super) fn note(
         &mut self,
-        seen: Option<Sighting>,
+        seen: Option<ObservedLeader>,
         name_of: impl Fn(u64) -> String,
         is_member: impl Fn(u64) -> bool,
     ) {
@@ -72,12 +72,12 @@ impl Leaders {
         match (seen, change, &mut self.last) {
             (Some(seen), Some(change), _) => {
                 let name = name_of(seen.id);
-                self.tell(&change, &seen, &name, &name_of(self.own));
+                self.log_change(&change, &seen, &name, &name_of(self.own));
                 self.term = seen.term;
-                self.last = Some(Last { id: seen.id, name, sign: seen.sign, is_lost: false });
+                self.last = Some(Last { id: seen.id, name, contact: seen.contact, is_lost: false });
             }
             (Some(seen), None, Some(last)) => {
-                last.sign = seen.sign;
+                last.contact = seen.contact;
                 // Refresh the name, because a new member sees its leader before it has applied the
                 // names of the members.
                 if is_member(last.id) {
@@ -103,12 +103,12 @@ impl Leaders {
         }
     }
 
-    fn change(&self, seen: Option<&Sighting>, now: Instant) -> Option<Change> {
+    fn change(&self, seen: Option<&ObservedLeader>, now: Instant) -> Option<Change> {
         let Some(last) = &self.last else {
             return seen
                 .map(|seen| if seen.term > self.term { Change::First } else { Change::Same });
         };
-        let silence = now.saturating_duration_since(last.sign);
+        let silence = now.saturating_duration_since(last.contact);
         let is_silent = silence >= self.timeout;
         match seen {
             None => (is_silent && !last.is_lost).then_some(Change::Lost),
@@ -122,9 +122,9 @@ impl Leaders {
         }
     }
 
-    fn tell(&self, change: &Change, seen: &Sighting, name: &str, own_name: &str) {
+    fn log_change(&self, change: &Change, seen: &ObservedLeader, name: &str, own_name: &str) {
         let own = self.own;
-        let Sighting { id, term, .. } = seen;
+        let ObservedLeader { id, term, .. } = seen;
         let former = self.last.as_ref().map_or("", |last| &last.name);
         let words = match own == *id {
             true => format!("{own:x} became leader at term {term}"),
@@ -176,16 +176,16 @@ mod tests {
 
     #[test]
     fn the_silence_of_the_last_leader_is_the_cause() {
-        let sign = Instant::now();
+        let contact = Instant::now();
         let second = Duration::from_secs(1);
-        let seen = |id, term| Some(Sighting { id, term, sign });
+        let seen = |id, term| Some(ObservedLeader { id, term, contact });
         let mut leaders = Leaders::new(1, 4, second);
-        assert_eq!(leaders.change(None, sign + second), None);
-        assert_eq!(leaders.change(seen(2, 4).as_ref(), sign), Some(Change::Same));
-        assert_eq!(leaders.change(seen(2, 5).as_ref(), sign), Some(Change::First));
+        assert_eq!(leaders.change(None, contact + second), None);
+        assert_eq!(leaders.change(seen(2, 4).as_ref(), contact), Some(Change::Same));
+        assert_eq!(leaders.change(seen(2, 5).as_ref(), contact), Some(Change::First));
         leaders.note(seen(2, 5), |id| id.to_string(), |_| true);
-        let after = |tenths, seen: Option<Sighting>| {
-            leaders.change(seen.as_ref(), sign + second * tenths / 10)
+        let after = |tenths, seen: Option<ObservedLeader>| {
+            leaders.change(seen.as_ref(), contact + second * tenths / 10)
         };
         assert_eq!(after(1, seen(2, 5)), None);
         assert_eq!(after(1, None), None, "in the middle of a hand-over");

@@ -76,8 +76,9 @@ impl StateMachine {
             if rows.has_original() {
                 let peers = self.peers.clone();
                 let term = self.progress.voted_term();
-                let writing =
-                    blocking(self.is_simulated, move || peers.moved().outlive(id, &change, term));
+                let writing = blocking(self.is_simulated, move || {
+                    peers.moved().renew_for_change(id, &change, term)
+                });
                 writing.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
             }
         }
@@ -364,7 +365,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let store = store.as_mut().ok_or_else(stopped)?;
             peers
                 .moved()
-                .outlive_snapshot(applied, &received.members())
+                .renew_for_snapshot(applied, &received.members())
                 .map_err(io::Error::other)?;
             store.install(*received).unwrap_or_else(|e| abort("install a snapshot", &e));
             io::Result::Ok(())

@@ -14,7 +14,7 @@ use openraft::{Instant as _, ServerState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::leaders::{Leaders, Sighting};
+use super::leaders::{Leaders, ObservedLeader};
 use crate::core::names::member_name;
 use crate::core::progress::Progress;
 use crate::core::types::TypeConfig;
@@ -89,24 +89,25 @@ impl Status {
 
     /// Clears the leader if the last contact with it has become too old since this status was
     /// published.
-    pub(crate) fn drop_silent_leader(&mut self, signs: LeaderSigns) {
-        let has_sign = if self.is_leader { signs.has_quorum } else { signs.has_leader_contact };
-        self.leader = self.leader.filter(|_| has_sign);
-        self.is_leader &= has_sign;
+    pub(crate) fn drop_silent_leader(&mut self, liveness: LeaderLiveness) {
+        let is_alive =
+            if self.is_leader { liveness.has_quorum } else { liveness.has_leader_contact };
+        self.leader = self.leader.filter(|_| is_alive);
+        self.is_leader &= is_alive;
     }
 
     fn update(
         &mut self,
         metrics: &RaftServerMetrics<TypeConfig>,
-        signs: LeaderSigns,
+        liveness: LeaderLiveness,
         last_leader: &mut Option<u64>,
     ) {
         let membership = metrics.membership_config.membership();
         let leader = match metrics.state {
-            ServerState::Leader => signs.has_quorum.then_some(self.member_id),
+            ServerState::Leader => liveness.has_quorum.then_some(self.member_id),
             ServerState::Learner | ServerState::Follower => {
                 let other = metrics.current_leader.filter(|leader| *leader != self.member_id);
-                other.filter(|_| signs.has_leader_contact)
+                other.filter(|_| liveness.has_leader_contact)
             }
             ServerState::Candidate | ServerState::Shutdown => None,
         };
@@ -147,7 +148,7 @@ const STANDSTILL: Duration = Duration::from_secs(5);
 
 /// The evidence that a leader is alive, and how recent that evidence is.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LeaderSigns {
+pub(crate) struct LeaderLiveness {
     /// Whether a quorum has recently acknowledged this member as leader; see
     /// [`Progress::quorum_timeout`].
     has_quorum: bool,
@@ -157,17 +158,21 @@ pub(crate) struct LeaderSigns {
     silence: Duration,
 }
 
-impl LeaderSigns {
-    pub(crate) fn now(raft: &Raft, progress: &Progress, election_timeout: Duration) -> LeaderSigns {
+impl LeaderLiveness {
+    pub(crate) fn now(
+        raft: &Raft,
+        progress: &Progress,
+        election_timeout: Duration,
+    ) -> LeaderLiveness {
         let since_quorum_acked = quorum_acknowledged(raft, progress).map(|time| time.elapsed());
         let quorum_timeout = progress.quorum_timeout(election_timeout);
         let is_recent = |since: Duration| since < election_timeout;
         let since_contact = progress.since_leader_contact();
         let silence = since_quorum_acked.into_iter().chain(since_contact).min();
-        LeaderSigns {
+        LeaderLiveness {
             silence: silence.unwrap_or_default(),
             has_quorum: since_quorum_acked.is_some_and(|since| since < quorum_timeout)
-                && progress.looked.lock().elapsed() < STANDSTILL.max(election_timeout),
+                && progress.status_checked.lock().elapsed() < STANDSTILL.max(election_timeout),
             // A member with an exhausted disk reports no leader. Watches that require a leader then
             // end, and their clients switch to another member.
             has_leader_contact: since_contact.is_some_and(is_recent)
@@ -197,16 +202,16 @@ pub(crate) async fn publish_changes(
     let mut leaders = Leaders::new(member_id, term, timing.election_timeout);
     loop {
         let server_metrics = metrics.borrow_watched().clone();
-        *progress.looked.lock() = std::time::Instant::now();
-        let signs = LeaderSigns::now(&raft, &progress, timing.election_timeout);
+        *progress.status_checked.lock() = std::time::Instant::now();
+        let liveness = LeaderLiveness::now(&raft, &progress, timing.election_timeout);
         let mut seen = None;
         status.send_if_modified(|status| {
             let before = status.clone();
-            status.update(&server_metrics, signs, &mut last_leader);
+            status.update(&server_metrics, liveness, &mut last_leader);
             progress.show(status.term, status.is_learner);
             let now = std::time::Instant::now();
-            let sign = now.checked_sub(signs.silence).unwrap_or(now);
-            seen = status.leader.map(|id| Sighting { id, term: status.term, sign });
+            let contact = now.checked_sub(liveness.silence).unwrap_or(now);
+            seen = status.leader.map(|id| ObservedLeader { id, term: status.term, contact });
             let is_changed = *status != before;
             *status = status.clone().with_positions(&progress);
             is_changed
@@ -234,10 +239,10 @@ pub(crate) async fn publish_changes(
         } else if server_metrics.state == ServerState::Leader || !progress.disk.stall().is_zero() {
             progress.clock.next(timing.heartbeat_interval)
         } else {
-            Instant::now() + timing.election_timeout.saturating_sub(signs.silence)
+            Instant::now() + timing.election_timeout.saturating_sub(liveness.silence)
         };
         let seen_until = std::time::Instant::now() + timing.heartbeat_interval / 10;
-        let is_news = |new: &RaftServerMetrics<TypeConfig>| {
+        let is_relevant = |new: &RaftServerMetrics<TypeConfig>| {
             let old = &server_metrics;
             !has_leader
                 || (new.vote, new.state, new.current_leader)
@@ -247,7 +252,7 @@ pub(crate) async fn publish_changes(
         };
         let changed = async {
             while metrics.changed().await.is_ok() {
-                if is_news(&metrics.borrow_watched()) {
+                if is_relevant(&metrics.borrow_watched()) {
                     return Ok(());
                 }
             }

@@ -23,7 +23,7 @@ use crate::core::ids::Term;
 use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
 use crate::requests::forward::unbind;
 use crate::requests::proposer::{ForwardedBytes, Proposer};
-use crate::requests::repeats::{BatchNumber, Taken, Verdict};
+use crate::requests::repeats::{BatchNumber, ReceivedBatches, Verdict};
 use crate::storage::state_machine::Raft;
 
 /// The response to a forwarded batch. The error comes from [`Proposer::admit_forwarded`].
@@ -36,7 +36,7 @@ pub(crate) struct Forwarded {
     raft: Raft,
     proposer: Arc<Proposer>,
     binaries: Binaries,
-    taken: Mutex<Taken<Awaited>>,
+    taken: Mutex<ReceivedBatches<Awaited>>,
 }
 
 impl Forwarded {

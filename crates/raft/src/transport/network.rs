@@ -42,7 +42,7 @@ const ALIVE_FACTOR: u32 = 60;
 /// Assumed speed of a slow connection, in bytes per second. A request with large entries gets the
 /// additional time that it needs at this speed. Otherwise it would time out and be sent again
 /// without end.
-const SLOW_LINE_BYTES: u64 = 1 << 20;
+const SLOW_LINK_BYTES: u64 = 1 << 20;
 
 /// The initial backoff after a member has rejected a snapshot. The backoff doubles with each
 /// rejection, up to 32 s.
@@ -285,8 +285,8 @@ fn check_result(
 }
 
 /// How long a request of this size may take on a slow connection.
-fn line_time(bytes: &AtomicU64) -> Duration {
-    Duration::from_secs(bytes.load(Ordering::Acquire) / SLOW_LINE_BYTES)
+fn transmission_time(bytes: &AtomicU64) -> Duration {
+    Duration::from_secs(bytes.load(Ordering::Acquire) / SLOW_LINK_BYTES)
 }
 
 /// The replies on a stream of entries.
@@ -360,7 +360,10 @@ impl AppendReplies {
                 {
                     silence += step
                 }
-                Err(_) if silence + step < self.reply_timeout + line_time(&self.largest_bytes) => {
+                Err(_)
+                    if silence + step
+                        < self.reply_timeout + transmission_time(&self.largest_bytes) =>
+                {
                     silence += step
                 }
                 Err(_) => {

@@ -158,7 +158,7 @@ impl Succession {
             match self.transfer.to(target).await {
                 Ok(()) => {
                     self.slow_leader_transfers.fetch_add((reason == Reason::Slow).into(), Relaxed);
-                    return self.tell(target, reason.text(), reason.cause());
+                    return self.log_transfer(target, reason.text(), reason.cause());
                 }
                 Err(error) => tracing::warn!(
                     "transferee-member-id" = format!("{target:x}"),
@@ -171,7 +171,7 @@ impl Succession {
 
     /// Logs the event that this member has transferred leadership to `target`. In the message,
     /// `reason` follows the word "because".
-    pub(crate) fn tell(&self, target: u64, reason: &str, cause: Option<EventCause>) {
+    pub(crate) fn log_transfer(&self, target: u64, reason: &str, cause: Option<EventCause>) {
         let reader = &self.transfer.peers.binaries().reader;
         let own = self.transfer.status.borrow().member_id;
         let [own, next] = [own, target].map(|id| member_name(reader, id));

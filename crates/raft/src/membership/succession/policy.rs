@@ -251,7 +251,7 @@ impl Policy {
         tenure: &Tenure,
         now: Instant,
     ) -> Option<Vec<Voter>> {
-        let those = |holds: bool, is_better: &dyn Fn(&Voter) -> bool| {
+        let voters_if = |holds: bool, is_better: &dyn Fn(&Voter) -> bool| {
             holds.then(|| evidence.others.iter().copied().filter(is_better).collect())
         };
         let is_settled = now - tenure.since >= SETTLE;
@@ -259,27 +259,31 @@ impl Policy {
         // whole log, and writes are blocked until then.
         let recent = || tenure.position(self.election_timeout / 5, now);
         match reason {
-            Reason::Stop => those(evidence.is_stopping, &|_| true),
+            Reason::Stop => voters_if(evidence.is_stopping, &|_| true),
             Reason::StalledDisk => {
                 // This member's disk is stalled, so the next leader needs a quorum among the other
                 // voters.
                 let waiting = tenure.position(self.election_timeout, now)?.last_index;
                 let keeps_up = |it: &Voter| it.answers && !it.is_stalled && it.matched >= waiting;
-                those(evidence.is_stuck && evidence.are_majority(keeps_up), &keeps_up)
+                voters_if(evidence.is_stuck && evidence.are_majority(keeps_up), &keeps_up)
             }
             Reason::OpenChange => {
                 let (_, since) = tenure.open_change?;
-                those(now - since >= self.election_timeout * CHANGE_ELECTION_TIMEOUTS, &|_| true)
+                voters_if(now - since >= self.election_timeout * CHANGE_ELECTION_TIMEOUTS, &|_| {
+                    true
+                })
             }
             Reason::FullDisk => {
                 let committed = recent()?.committed;
-                those(evidence.is_full && is_settled, &|it| it.has_space && it.matched >= committed)
+                voters_if(evidence.is_full && is_settled, &|it| {
+                    it.has_space && it.matched >= committed
+                })
             }
             Reason::Unreachable => {
                 let committed = recent()?.committed;
                 let holds = now - tenure.since >= CALL_SILENCE
                     && evidence.are_majority(|it| it.answers && !it.calls);
-                those(holds, &|it| it.matched >= committed)
+                voters_if(holds, &|it| it.matched >= committed)
             }
             Reason::Slow => {
                 // Require recent entries to be committed: if the disks are slow, the election would
@@ -289,11 +293,13 @@ impl Policy {
                     && is_settled
                     && evidence.committed >= written
                     && !self.is_on_probation(now);
-                those(holds, &|it| it.complains && !it.avoids && it.matched >= written)
+                voters_if(holds, &|it| it.complains && !it.avoids && it.matched >= written)
             }
             Reason::Avoids => {
                 let committed = recent()?.committed;
-                those(evidence.avoids && is_settled, &|it| !it.avoids && it.matched >= committed)
+                voters_if(evidence.avoids && is_settled, &|it| {
+                    !it.avoids && it.matched >= committed
+                })
             }
         }
     }
