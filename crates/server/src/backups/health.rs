@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
+use crate::peers::probes::Probes;
+
 const HEADER: &str = "kelson-backups";
 const NEWEST_HEADER: &str = "kelson-newest-backup";
 /// How long a job must have failed before another member takes over.
@@ -14,7 +16,7 @@ const GIVE_UP: Duration = Duration::from_secs(15);
 const FORGET: Duration = Duration::from_secs(660);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum BackupAbility {
+pub(super) enum BackupAbility {
     /// Also of earlier versions.
     #[default]
     Unknown,
@@ -25,12 +27,16 @@ pub(crate) enum BackupAbility {
 }
 
 impl BackupAbility {
-    pub(crate) fn read(metadata: &MetadataMap) -> Self {
-        match metadata.get(HEADER).map(MetadataValue::as_bytes) {
+    /// Reads the last probe reply of another member. `None` if the member is down.
+    pub(super) fn of_peer(probes: &Probes, member: u64) -> Option<Self> {
+        if probes.active_since(member).is_none() {
+            return probes.is_unknown(member, Instant::now()).then_some(Self::Unknown);
+        }
+        Some(match probes.header(member, HEADER).as_ref().map(MetadataValue::as_bytes) {
             Some(b"ready") => Self::Ready,
             Some(b"failing") => Self::Failing,
             _ => Self::Unknown,
-        }
+        })
     }
 
     fn write(self, metadata: &mut MetadataMap) {
@@ -44,7 +50,7 @@ impl BackupAbility {
 }
 
 #[derive(Default)]
-pub(crate) struct BackupHealth {
+pub(super) struct BackupHealth {
     /// The first and the last failure of each job since its last success.
     failures: Mutex<BTreeMap<&'static str, (Instant, Instant)>>,
     reads_repository: Mutex<bool>,
@@ -60,63 +66,63 @@ pub(crate) struct BackupHealth {
 }
 
 impl BackupHealth {
-    pub(crate) fn record_failure(&self, job: &'static str) {
+    pub(super) fn record_failure(&self, job: &'static str) {
         let now = Instant::now();
         self.failures.lock().entry(job).or_insert((now, now)).1 = now;
     }
 
-    pub(crate) fn record_success(&self, job: &'static str) {
+    pub(super) fn record_success(&self, job: &'static str) {
         self.failures.lock().remove(job);
     }
 
-    pub(crate) fn set_reads_repository(&self, reads_repository: bool) {
+    pub(super) fn set_reads_repository(&self, reads_repository: bool) {
         *self.reads_repository.lock() = reads_repository;
     }
 
-    pub(crate) fn set_newest(&self, name: Option<String>) {
+    pub(super) fn set_newest(&self, name: Option<String>) {
         *self.newest.lock() = name;
     }
 
-    pub(crate) fn tell(&self, metadata: &mut MetadataMap) {
+    pub(super) fn tell(&self, metadata: &mut MetadataMap) {
         self.ability().write(metadata);
         if let Some(name) = self.newest.lock().as_deref().and_then(|name| name.parse().ok()) {
             metadata.insert(NEWEST_HEADER, name);
         }
     }
 
-    pub(crate) fn hear(&self, metadata: &MetadataMap) {
+    pub(super) fn hear(&self, metadata: &MetadataMap) {
         if let Some(name) = metadata.get(NEWEST_HEADER).and_then(|name| name.to_str().ok()) {
             *self.heard.lock() = Some(name.to_owned());
         }
     }
 
     /// What was heard since the last call.
-    pub(crate) fn take_heard(&self) -> Option<String> {
+    pub(super) fn take_heard(&self) -> Option<String> {
         self.heard.lock().take()
     }
 
-    pub(crate) fn set_unshared(&self, reason: Option<String>) {
+    pub(super) fn set_unshared(&self, reason: Option<String>) {
         *self.unshared.lock() = reason;
     }
 
-    pub(crate) fn unshared(&self) -> Option<String> {
+    pub(super) fn unshared(&self) -> Option<String> {
         self.unshared.lock().clone()
     }
 
-    pub(crate) fn set_held_retention(&self, retention: Option<String>) {
+    pub(super) fn set_held_retention(&self, retention: Option<String>) {
         *self.held_retention.lock() = retention;
     }
 
-    pub(crate) fn held_retention(&self) -> Option<String> {
+    pub(super) fn held_retention(&self) -> Option<String> {
         self.held_retention.lock().clone()
     }
 
-    pub(crate) fn note_no_schedule(&self) {
+    pub(super) fn note_no_schedule(&self) {
         *self.lacks_schedule.lock() = true;
     }
 
     /// For how long a job has failed, if that is more than a hiccup.
-    pub(crate) fn failing_for(&self) -> Option<Duration> {
+    pub(super) fn failing_for(&self) -> Option<Duration> {
         let failures = self.failures.lock();
         let lasting = failures
             .values()
@@ -124,7 +130,7 @@ impl BackupHealth {
         lasting.map(|(first, _)| first.elapsed()).max()
     }
 
-    pub(crate) fn ability(&self) -> BackupAbility {
+    pub(super) fn ability(&self) -> BackupAbility {
         match self.failing_for() {
             Some(_) => BackupAbility::Failing,
             None if *self.lacks_schedule.lock() => BackupAbility::Failing,

@@ -17,7 +17,9 @@ use kelson_raft::ProposeError;
 use kelson_storage::{BACKUPS_OFF, BACKUPS_ON};
 use tokio::runtime::Handle;
 
-use crate::app::{App, BackupAbility, BackupHealth};
+use super::BackupState;
+use super::health::{BackupAbility, BackupHealth};
+use crate::app::App;
 use crate::events::tell;
 
 /// Pause after the first failure. It doubles with each further one.
@@ -30,21 +32,23 @@ const STAND_BY_RETRY: Duration = Duration::from_secs(120);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The voters that run Kelson and answer, by id.
-fn candidates(app: &App) -> BTreeMap<u64, BackupAbility> {
+fn candidates(state: &BackupState) -> BTreeMap<u64, BackupAbility> {
+    let app = &state.app;
     let own = app.node.status().member_id;
     let ability = |id| match id == own {
-        true => Some(app.probes.own_backups.ability()),
-        false => app.probes.backup_ability(id),
+        true => Some(state.health.ability()),
+        false => BackupAbility::of_peer(&state.probes, id),
     };
-    let kelsons = app.reader.voters().into_iter().filter(|id| app.runs_kelson(*id));
+    let kelsons = app.reader.voters().into_iter().filter(|id| state.migration.runs_kelson(*id));
     kelsons.filter_map(|id| Some((id, ability(id)?))).collect()
 }
 
 /// Whether this member makes the backups. That is the leader's duty, or while an etcd leads, that of
 /// the first candidate. If that member fails, the first one that can read the repository stands in.
-pub(crate) fn is_on_duty(app: &App) -> bool {
+pub(super) fn is_on_duty(state: &BackupState) -> bool {
+    let app = &state.app;
     let status = app.node.status();
-    let candidates = candidates(app);
+    let candidates = candidates(state);
     let first = match status.leader {
         _ if status.is_leader => Some(status.member_id),
         Some(id) if app.node.runs_etcd(id) => candidates.keys().next().copied(),
@@ -58,25 +62,26 @@ pub(crate) fn is_on_duty(app: &App) -> bool {
 
 /// While some member fails, finds out whether this one could take over. `reads_repository` blocks.
 pub(super) async fn stand_by(
-    app: App,
+    state: Arc<BackupState>,
     reads_repository: impl Fn() -> bool + Clone + Send + 'static,
 ) {
     let mut is_ready = false;
     loop {
-        let is_needed = candidates(&app).values().any(|it| *it == BackupAbility::Failing);
+        let is_needed = candidates(&state).values().any(|it| *it == BackupAbility::Failing);
         is_ready = is_needed
             && (is_ready
                 || tokio::task::spawn_blocking(reads_repository.clone()).await.unwrap_or(false));
-        app.probes.own_backups.set_reads_repository(is_ready);
+        state.health.set_reads_repository(is_ready);
         tokio::time::sleep(if is_needed { STAND_BY_RETRY } else { POLL_INTERVAL }).await;
     }
 }
 
 /// Waits until this member makes the backups. Returns false if it stops instead.
-pub(super) async fn until_on_duty(app: &App) -> bool {
+pub(super) async fn until_on_duty(state: &BackupState) -> bool {
+    let app = &state.app;
     let mut status = app.node.watch_status();
-    app.probes.has_checked_data.wait().await;
-    while !is_on_duty(app) {
+    state.restore.has_checked_data.wait().await;
+    while !is_on_duty(state) {
         let leads =
             tokio::time::timeout(POLL_INTERVAL, status.wait_for(|status| status.is_leader)).await;
         if matches!(leads, Ok(Err(_))) {
@@ -87,8 +92,8 @@ pub(super) async fn until_on_duty(app: &App) -> bool {
 }
 
 /// Whether this member stops, or is not on duty.
-pub(super) fn must_end(app: &App) -> bool {
-    *app.stopping.borrow() || !is_on_duty(app)
+pub(super) fn must_end(state: &BackupState) -> bool {
+    *state.app.stopping.borrow() || !is_on_duty(state)
 }
 
 /// Whether a directory is on the disk of the member's data.
@@ -153,7 +158,7 @@ pub(super) async fn await_other_leader(app: App, current_timeline: Arc<CurrentTi
 }
 
 /// Records in the state whether the cluster makes backups, so that any member can report their end.
-pub(crate) async fn set_expected(app: &App, is_expected: bool) -> Result<(), ProposeError> {
+pub(super) async fn set_expected(app: &App, is_expected: bool) -> Result<(), ProposeError> {
     let checkpoints = vec![if is_expected { BACKUPS_ON } else { BACKUPS_OFF }];
     app.node.propose(Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })).await.map(drop)
 }
@@ -185,8 +190,12 @@ pub(super) struct Failures {
 
 impl Failures {
     /// No pause is longer than `longest`.
-    pub(super) fn new(app: &App, texts: (&'static str, &'static str), longest: Duration) -> Self {
-        let health = Arc::clone(&app.probes.own_backups);
+    pub(super) fn new(
+        state: &BackupState,
+        texts: (&'static str, &'static str),
+        longest: Duration,
+    ) -> Self {
+        let health = Arc::clone(&state.health);
         Self { texts, health, last: String::new(), pause: Duration::ZERO, longest }
     }
 

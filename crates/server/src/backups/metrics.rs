@@ -1,27 +1,26 @@
 //! Metrics of scheduled backups. They exist only on members that have `--backup-to`, so that an
 //! alert can tell a missing backup from one that nobody wants.
 
-use prometheus::{IntCounter, IntGauge, Registry};
+use prometheus::{IntCounter, IntGauge};
 
 use crate::metrics::MetricFactory;
 
 /// What this member knows about the backups of its cluster. Only the leader looks at them.
-pub(crate) struct BackupMetrics {
+pub(super) struct BackupMetrics {
     /// `kelson_backup_interval_seconds`.
-    pub(crate) interval: IntGauge,
+    pub(super) interval: IntGauge,
     /// `kelson_backup_verified_timestamp_seconds`: when the newest verified backup was begun.
-    pub(crate) verified_time: IntGauge,
+    pub(super) verified_time: IntGauge,
     /// `kelson_backup_verified_revision`: its revision.
-    pub(crate) verified_revision: IntGauge,
+    pub(super) verified_revision: IntGauge,
     /// `kelson_backup_failures_total`: failed attempts.
-    pub(crate) failures: IntCounter,
+    pub(super) failures: IntCounter,
     /// `kelson_backup_gaps`: stretches between the backups whose changes are missing.
-    pub(crate) gaps: IntGauge,
+    pub(super) gaps: IntGauge,
 }
 
 impl BackupMetrics {
-    pub(crate) fn new(registry: &Registry) -> Self {
-        let factory = MetricFactory { registry };
+    pub(super) fn new(factory: &MetricFactory<'_>) -> Self {
         Self {
             interval: factory
                 .gauge("kelson_backup_interval_seconds", "Time between two scheduled backups."),
@@ -47,14 +46,14 @@ impl BackupMetrics {
 }
 
 /// What this member knows about the changes that are saved between backups.
-pub(crate) struct ChangeMetrics {
+pub(super) struct ChangeMetrics {
     /// `kelson_backup_changes_timestamp_seconds`: until when all changes are saved.
     pub saved_time: IntGauge,
 }
 
 impl ChangeMetrics {
-    pub(crate) fn new(registry: &Registry) -> Self {
-        let saved_time = MetricFactory { registry }.gauge(
+    pub(super) fn new(factory: &MetricFactory<'_>) -> Self {
+        let saved_time = factory.gauge(
             "kelson_backup_changes_timestamp_seconds",
             "Unix time until which all changes are saved for a restore. 0 if this member has saved \
              none.",

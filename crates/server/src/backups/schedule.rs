@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use kelson_backup::changes::{Catalog, CurrentTimeline};
 use kelson_backup::{
     BackupCycle, BackupError, BucketSettings, Cluster, CycleOutcome, Keep, Repository, UtcTime,
@@ -17,15 +18,14 @@ use kelson_raft::BlockingThrottle;
 use kelson_storage::{Position, StoreMaintenance};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinSet;
 
+use super::BackupState;
 use super::leader::{
     Failures, POLL_INTERVAL, as_member, await_other_leader, check_disk, cluster, is_on_duty,
     must_end, set_expected, shares_disk, stand_by, until_on_duty,
 };
 use super::sharing;
 use super::task::{self, Saved};
-use crate::app::App;
 
 /// By how much the clocks of the members may differ without a warning.
 const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
@@ -125,10 +125,30 @@ struct Order {
     answer: oneshot::Sender<Result<(String, String), String>>,
 }
 
+/// The tasks that make the backups.
+pub(crate) struct BackupTasks {
+    /// Makes each backup that is due while this member is on duty.
+    pub(crate) schedule: BoxFuture<'static, ()>,
+    /// Checks whether this member can take over while the backups of another one fail.
+    pub(crate) stand_by: BoxFuture<'static, ()>,
+    /// Checks that this member has the same repository as the member on duty.
+    pub(crate) sharing: BoxFuture<'static, ()>,
+    /// `None` if `--backup-lag` is 0.
+    pub(crate) changes: Option<ChangeTasks>,
+}
+
+/// The tasks that save the changes between two backups.
+pub(crate) struct ChangeTasks {
+    /// Records in the current timeline that this member has followed another leader.
+    pub(crate) timeline: BoxFuture<'static, ()>,
+    /// Writes the changes to the repository.
+    pub(crate) saving: BoxFuture<'static, ()>,
+}
+
 /// The running backups of a member.
 #[derive(Clone)]
 pub(crate) struct Backups {
-    app: App,
+    state: Arc<BackupState>,
     schedule: Schedule,
     saved: watch::Receiver<Saved>,
     requests: mpsc::Sender<oneshot::Sender<()>>,
@@ -136,8 +156,9 @@ pub(crate) struct Backups {
 }
 
 impl Backups {
-    /// Makes backups, and saves the changes between them, while this member leads, until `tasks` end.
-    pub(crate) fn start(app: &App, schedule: Schedule, tasks: &mut JoinSet<()>) -> Self {
+    /// Returns the handle and the tasks behind it. Backups are made only while these tasks run.
+    pub(crate) fn new(state: &Arc<BackupState>, schedule: Schedule) -> (Self, BackupTasks) {
+        let app = &state.app;
         let log = app.node.log().clone();
         let current_timeline = CurrentTimeline::new(schedule.data_dir.clone())
             .with_log(move |index| kelson_raft::last_request(&log, index));
@@ -148,33 +169,33 @@ impl Backups {
         let (requests, asked) = mpsc::channel(1);
         let (orders, ordered) = mpsc::channel(1);
         let maker = Maker {
-            app: app.clone(),
+            state: Arc::clone(state),
             schedule: schedule.clone(),
             current_timeline: Arc::clone(&current_timeline),
         };
-        tasks.spawn(maker.run(saved.clone(), ordered).boxed());
         let own = schedule.clone();
         let reads_repository =
             move || own.repository().and_then(|repository| repository.backend().names()).is_ok();
-        tasks.spawn(stand_by(app.clone(), reads_repository).boxed());
         let own = schedule.clone();
-        tasks.spawn(sharing::run(app.clone(), move || own.repository(), schedule.check()).boxed());
-        if !lag.is_zero() {
-            StoreMaintenance::of(&app.reader).keep_table_changes(JOURNAL_BYTES);
-            tasks.spawn(await_other_leader(app.clone(), Arc::clone(&current_timeline)).boxed());
-            let schedule = schedule.clone();
-            tasks.spawn(
-                task::run(
-                    (app.clone(), current_timeline),
-                    move || schedule.repository(),
-                    lag,
-                    sender,
-                    asked,
-                )
+        let tasks = BackupTasks {
+            schedule: maker.run(saved.clone(), ordered).boxed(),
+            stand_by: stand_by(Arc::clone(state), reads_repository).boxed(),
+            sharing: sharing::run(Arc::clone(state), move || own.repository(), schedule.check())
                 .boxed(),
-            );
-        }
-        Self { app: app.clone(), schedule, saved, requests, orders }
+            changes: (!lag.is_zero()).then(|| {
+                StoreMaintenance::of(&app.reader).keep_table_changes(JOURNAL_BYTES);
+                let timeline =
+                    await_other_leader(app.clone(), Arc::clone(&current_timeline)).boxed();
+                let context = (Arc::clone(state), current_timeline);
+                let schedule = schedule.clone();
+                let repository = move || schedule.repository();
+                ChangeTasks {
+                    timeline,
+                    saving: task::run(context, repository, lag, sender, asked).boxed(),
+                }
+            }),
+        };
+        (Self { state: Arc::clone(state), schedule, saved, requests, orders }, tasks)
     }
 
     /// The highest revision in the repository. Returns 0 if the repository cannot be read in time, because an
@@ -207,7 +228,7 @@ impl Backups {
             Some(if made.is_ok() { self.save_all().await.and(made) } else { made })
         };
         let duty = async {
-            while !must_end(&self.app) {
+            while !must_end(&self.state) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
@@ -220,7 +241,7 @@ impl Backups {
 
     /// Saves the changes up to now, so that none is missing before the last backup.
     async fn save_all(&self) -> Result<(), String> {
-        let revision = self.app.reader.revision();
+        let revision = self.state.app.reader.revision();
         let is_saved =
             || matches!(*self.saved.borrow(), Saved::Until(saved) if saved.revision >= revision);
         let (request, is_done) = oneshot::channel();
@@ -234,7 +255,7 @@ impl Backups {
     /// Saves the changes at once, if this member is the one to do so.
     pub(crate) async fn save_changes(&self) {
         let is_needless = |saved: &Saved| match saved {
-            Saved::Unknown => !is_on_duty(&self.app),
+            Saved::Unknown => !is_on_duty(&self.state),
             Saved::Nothing => true,
             // A leader that has just lost its quorum may still be saving.
             Saved::Until(_) => false,
@@ -263,47 +284,47 @@ impl Backups {
 /// Makes the backups.
 #[derive(Clone)]
 struct Maker {
-    app: App,
+    state: Arc<BackupState>,
     schedule: Schedule,
     current_timeline: Arc<CurrentTimeline>,
 }
 
 impl Maker {
     async fn run(self, mut saved: watch::Receiver<Saved>, mut orders: mpsc::Receiver<Order>) {
-        let metrics = self.app.metrics.backups();
+        let metrics = self.state.metrics();
         let interval = &self.schedule.interval;
         let longest = interval.longest(UtcTime::now().seconds());
         metrics.interval.set(i64::try_from(longest.as_secs()).unwrap_or(i64::MAX));
         let texts = ("the scheduled backup failed", "scheduled backups work again");
-        let mut failures = Failures::new(&self.app, texts, RETRY_MAX.min(longest));
+        let mut failures = Failures::new(&self.state, texts, RETRY_MAX.min(longest));
         let check = self.schedule.check();
         let mut order = None::<Order>;
         let mut told = BTreeSet::new();
-        while until_on_duty(&self.app).await {
+        while until_on_duty(&self.state).await {
             // A backup before the first saved change would not lead to it.
             let until = match saved.wait_for(|saved| *saved != Saved::Unknown).await.as_deref() {
                 Ok(Saved::Until(position)) => Some(*position),
                 _ => None,
             };
-            if must_end(&self.app) {
+            if must_end(&self.state) {
                 continue;
             }
             let maker = self.clone();
             let is_ordered = order.is_some();
             let lowers = order.as_ref().is_some_and(|order| order.lowers_protection);
-            let members = cluster(&self.app);
+            let members = cluster(&self.state.app);
             let cycle =
                 move || maker.cycle(until, is_ordered, lowers).map_err(|error| error.to_string());
             let seen = tokio::task::spawn_blocking(cycle)
                 .await
                 .unwrap_or_else(|error| Err(error.to_string()));
-            if seen.is_err() && must_end(&self.app) {
+            if seen.is_err() && must_end(&self.state) {
                 // Another leader goes on with the backups.
                 order = None;
                 continue;
             }
-            if seen.is_ok() && !self.app.reader.expects_backups() {
-                let _next_cycle_tries_again = set_expected(&self.app, true).await;
+            if seen.is_ok() && !self.state.app.reader.expects_backups() {
+                let _next_cycle_tries_again = set_expected(&self.state.app, true).await;
             }
             if let Some(order) = order.take() {
                 let made = seen.as_ref().map(|seen| (seen.newest.name(), seen.history.clone()));
@@ -336,7 +357,7 @@ impl Maker {
                 Ok(()) = saved.changed() => {}
                 Some(new) = orders.recv() => order = Some(new),
             }
-            if !is_on_duty(&self.app) {
+            if !is_on_duty(&self.state) {
                 // This member would not see them go.
                 metrics.gaps.set(0);
             }
@@ -346,7 +367,7 @@ impl Maker {
     /// Ends early if the members change, because the newest record has to name them.
     async fn pause(&self, pause: Duration, members: &Cluster) {
         let until = Instant::now() + pause;
-        while Instant::now() < until && cluster(&self.app) == *members {
+        while Instant::now() < until && cluster(&self.state.app) == *members {
             tokio::time::sleep(until.saturating_duration_since(Instant::now()).min(POLL_INTERVAL))
                 .await;
         }
@@ -375,9 +396,9 @@ impl Maker {
             }
             is_recent
         };
-        let mut steps = Steps::new(&self.app, work_dir);
+        let mut steps = Steps::new(&self.state, work_dir);
         let keep = self.schedule.keep;
-        as_member(&self.app, &self.current_timeline, |member| {
+        as_member(&self.state.app, &self.current_timeline, |member| {
             BackupCycle {
                 folder: repository,
                 member,
@@ -394,17 +415,17 @@ impl Maker {
 
     /// `told` are the gaps that the log has already.
     fn report(&self, seen: &CycleOutcome, told: &mut BTreeSet<i64>) {
-        let metrics = self.app.metrics.backups();
+        let metrics = self.state.metrics();
         metrics.verified_time.set(i64::try_from(seen.newest.time.seconds()).unwrap_or(i64::MAX));
         metrics.verified_revision.set(seen.newest.revision);
-        self.app.probes.own_backups.set_newest(Some(seen.newest.name()));
+        self.state.health.set_newest(Some(seen.newest.name()));
         // The span of a cron line is an average, which varies a little with the start of the member.
         let own = Keep {
             time: self.schedule.keep.time.saturating_add(self.schedule.keep.time / 100),
             ..self.schedule.keep
         };
         let is_stronger = Keep { time: seen.keep.time.max(own.time), ..seen.keep } != own;
-        self.app.probes.own_backups.set_held_retention(is_stronger.then(|| seen.keep.to_string()));
+        self.state.health.set_held_retention(is_stronger.then(|| seen.keep.to_string()));
         metrics.gaps.set(i64::try_from(seen.gaps.len()).unwrap_or(i64::MAX));
         for revision in seen.gaps.difference(told) {
             tracing::warn!(
@@ -418,7 +439,7 @@ impl Maker {
 
 /// Slows the work down, and ends it if this member stops, leads no more or needs its disk.
 struct Steps<'a> {
-    app: &'a App,
+    state: &'a BackupState,
     throttle: BlockingThrottle,
     bytes: u64,
     /// The work needs room on the disk of the member's data.
@@ -426,9 +447,10 @@ struct Steps<'a> {
 }
 
 impl<'a> Steps<'a> {
-    fn new(app: &'a App, work_dir: &Path) -> Self {
+    fn new(state: &'a BackupState, work_dir: &Path) -> Self {
+        let app = &state.app;
         let shares_disk = shares_disk(app, work_dir);
-        Self { app, throttle: BlockingThrottle::new(app.node.log()), bytes: 0, shares_disk }
+        Self { state, throttle: BlockingThrottle::new(app.node.log()), bytes: 0, shares_disk }
     }
 
     fn after(&mut self, bytes: u64) -> io::Result<()> {
@@ -436,11 +458,11 @@ impl<'a> Steps<'a> {
         if self.bytes < STEP {
             return Ok(());
         }
-        if must_end(self.app) {
+        if must_end(self.state) {
             return Err(io::Error::other("this member stops or no longer leads"));
         }
         if self.shares_disk {
-            check_disk(self.app)?;
+            check_disk(&self.state.app)?;
         }
         self.throttle.after(std::mem::take(&mut self.bytes));
         Ok(())

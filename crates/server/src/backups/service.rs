@@ -4,7 +4,8 @@ use kelson_api::peer::backup_server::{Backup, BackupServer};
 use kelson_api::peer::{BackupOffReply, BackupOffRequest, BackupReply, BackupRequest};
 use tonic::{Request, Response, Status};
 
-use super::{Backups, set_expected};
+use super::Backups;
+use super::leader::set_expected;
 use crate::app::App;
 use crate::services::admission::Admission;
 

@@ -1,30 +1,31 @@
 //! Looks for the newest backup of the member on duty in the repository of this member. If each has a
 //! directory of its own, every one of them looks complete.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kelson_backup::{BackupError, Repository};
 
+use super::BackupState;
 use super::leader::{POLL_INTERVAL, is_on_duty};
-use crate::app::App;
 
 /// Pause between two checks that do not find it. Only the second one counts, because a client of NFS
 /// may lag.
 const RETRY: Duration = Duration::from_secs(3);
 
 /// Looks at each new backup, and at the same one again after `interval`, until the future is dropped.
-pub(super) async fn run<F>(app: App, repository: F, interval: Duration)
+pub(super) async fn run<F>(state: Arc<BackupState>, repository: F, interval: Duration)
 where
     F: Fn() -> Result<Repository, BackupError> + Clone + Send + 'static,
 {
-    let health = &app.probes.own_backups;
+    let health = &state.health;
     let mut checked = String::new();
     let mut due = Instant::now();
     let mut has_missed = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let heard = health.take_heard();
-        if is_on_duty(&app) {
+        if is_on_duty(&state) {
             // The others look for its backups now.
             health.set_unshared(None);
             due = Instant::now();

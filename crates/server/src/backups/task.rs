@@ -10,10 +10,10 @@ use kelson_raft::BlockingThrottle;
 use kelson_storage::Position;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::BackupState;
 use super::leader::{
     Failures, as_member, caught_up, check_disk, is_on_duty, must_end, shares_disk, until_on_duty,
 };
-use crate::app::App;
 
 /// Longest pause between two checks at the position. Each second needs one.
 const TICK_MAX: Duration = Duration::from_millis(400);
@@ -46,7 +46,7 @@ pub(super) type Requests = mpsc::Receiver<oneshot::Sender<()>>;
 /// Saves changes at most `lag` after they were made, while this member leads, until the future is
 /// dropped. `repository` opens the repository of the backups.
 pub(super) async fn run<F>(
-    (app, current_timeline): (App, Arc<CurrentTimeline>),
+    (state, current_timeline): (Arc<BackupState>, Arc<CurrentTimeline>),
     repository: F,
     lag: Duration,
     saved: watch::Sender<Saved>,
@@ -55,16 +55,16 @@ pub(super) async fn run<F>(
     F: Fn() -> Result<Repository, BackupError> + Clone + Send + 'static,
 {
     // An alert has to see that nothing was ever saved.
-    app.metrics.backup_changes();
+    state.change_metrics();
     let texts = (
         "saving the changes since the last backup failed",
         "the changes since the last backup are saved again",
     );
-    let failures = Failures::new(&app, texts, RETRY_MAX);
+    let failures = Failures::new(&state, texts, RETRY_MAX);
     let time_index = TimeIndex::default();
     let tick = (lag / 4).min(TICK_MAX);
     let mut task = Task {
-        app,
+        state,
         current_timeline,
         repository,
         lag,
@@ -76,14 +76,14 @@ pub(super) async fn run<F>(
         late: None,
     };
     let mut request = None;
-    while until_on_duty(&task.app).await {
+    while until_on_duty(&task.state).await {
         let ended = task.lead(request.take()).await;
         task.late = None;
         task.saved.send_replace(Saved::Unknown);
         match ended {
             // The next backup tells whether something is missing.
             Err(BackupError::Gap { .. }) => tokio::time::sleep(tick).await,
-            Err(error) if !must_end(&task.app) => {
+            Err(error) if !must_end(&task.state) => {
                 // Backups do not wait for changes.
                 task.saved.send_replace(Saved::Nothing);
                 let until = Instant::now() + task.failures.add(error.to_string());
@@ -98,7 +98,7 @@ pub(super) async fn run<F>(
 }
 
 struct Task<F> {
-    app: App,
+    state: Arc<BackupState>,
     current_timeline: Arc<CurrentTimeline>,
     repository: F,
     lag: Duration,
@@ -118,11 +118,13 @@ where
     /// Runs until this member leads no more, or has to begin again. `request` waits for the first attempt.
     async fn lead(&mut self, mut request: Option<oneshot::Sender<()>>) -> Result<(), BackupError> {
         self.note().await;
-        let app = self.app.clone();
+        let state = Arc::clone(&self.state);
         let current_timeline = Arc::clone(&self.current_timeline);
         let repository = self.repository.clone();
         let begin = move || {
-            as_member(&app, &current_timeline, |member| Shipper::begin(&repository()?, member))
+            as_member(&state.app, &current_timeline, |member| {
+                Shipper::begin(&repository()?, member)
+            })
         };
         let mut shipper = self.work(begin).await??;
         self.saved.send_replace(Saved::Until(shipper.saved()));
@@ -130,15 +132,17 @@ where
         // A member that stops goes on, because calls on their way still change its data.
         loop {
             let is_confirmed = self.note().await;
-            let has_duty = is_on_duty(&self.app);
+            let has_duty = is_on_duty(&self.state);
             if is_confirmed && !has_duty {
                 return self.hand_over(shipper).await;
             }
             // Without a quorum, what was acknowledged is saved at once and without its time: no other leader
             // may follow.
-            let until = if is_confirmed { Position::default() } else { self.app.reader.position() };
+            let until =
+                if is_confirmed { Position::default() } else { self.state.app.reader.position() };
             if self.late.is_none() && shipper.is_behind() {
-                let delays_compaction = self.app.reader.compacted() > shipper.saved().revision;
+                let delays_compaction =
+                    self.state.app.reader.compacted() > shipper.saved().revision;
                 let is_urgent = delays_compaction || !is_confirmed;
                 due =
                     due.min(Instant::now() + if is_urgent { Duration::ZERO } else { self.lag / 2 });
@@ -166,16 +170,16 @@ where
         self.time_index = TimeIndex::default();
         let mut request = None;
         for is_last in [false, true] {
-            if self.late.is_some() || is_on_duty(&self.app) {
+            if self.late.is_some() || is_on_duty(&self.state) {
                 break;
             }
             if shipper.is_behind() {
-                let until = self.app.reader.position();
+                let until = self.state.app.reader.position();
                 shipper = self.ship(shipper, until).await?.0;
                 self.time_index = TimeIndex::default();
             }
             let end = Instant::now() + if is_last { Duration::ZERO } else { HAND_OVER };
-            while request.is_none() && Instant::now() < end && !is_on_duty(&self.app) {
+            while request.is_none() && Instant::now() < end && !is_on_duty(&self.state) {
                 request = tokio::time::timeout(self.tick, self.requests.recv()).await.ok();
             }
         }
@@ -189,12 +193,12 @@ where
             pin.release();
         }
         let began = Instant::now();
-        let confirmed = tokio::time::timeout(CONFIRM_MAX, caught_up(&self.app)).await;
+        let confirmed = tokio::time::timeout(CONFIRM_MAX, caught_up(&self.state.app)).await;
         // The process may have stood still.
         let Some(Ok(time)) = confirmed.ok().filter(|_| began.elapsed() <= CONFIRM_MAX) else {
             return false;
         };
-        self.time_index.note(time, &self.app.reader);
+        self.time_index.note(time, &self.state.app.reader);
         true
     }
 
@@ -204,27 +208,30 @@ where
         mut shipper: Shipper,
         until: Position,
     ) -> Result<(Shipper, Duration), BackupError> {
-        let app = self.app.clone();
+        let state = Arc::clone(&self.state);
         let current_timeline = Arc::clone(&self.current_timeline);
         let task = self.saved.subscribe();
         let now = UtcTime::now();
         let mut time_index = std::mem::take(&mut self.time_index);
         let repository = self.late.is_some().then(|| self.repository.clone());
         self.late.get_or_insert_with(|| (Instant::now(), shipper.pin_handle()));
-        let is_final = !is_on_duty(&app);
+        let is_final = !is_on_duty(&state);
         let ship = move || {
             let shipped =
                 repository.map(|repository| repository()).transpose().and_then(|repository| {
                     repository.iter().for_each(|repository| shipper.reopen(repository));
                     let path = shipper.backend().path();
-                    if shares_disk(&app, path) {
-                        check_disk(&app).map_err(BackupError::io("write a backup to", path))?;
+                    if shares_disk(&state.app, path) {
+                        check_disk(&state.app)
+                            .map_err(BackupError::io("write a backup to", path))?;
                     }
-                    let mut throttle = BlockingThrottle::new(app.node.log());
+                    let mut throttle = BlockingThrottle::new(state.app.node.log());
                     shipper.ship(&current_timeline, (&mut time_index, until), &mut |bytes| {
                         throttle.after(bytes);
                         let is_wanted = task.has_changed().is_ok()
-                            && (is_final || is_on_duty(&app) || app.node.status().leader.is_none());
+                            && (is_final
+                                || is_on_duty(&state)
+                                || state.app.node.status().leader.is_none());
                         is_wanted
                             .then_some(())
                             .ok_or_else(|| io::Error::other("this member stops or no longer leads"))
@@ -244,10 +251,10 @@ where
                 self.failures.end();
                 self.late = None;
                 let time = i64::try_from(now.seconds()).unwrap_or(i64::MAX);
-                self.app.metrics.backup_changes().saved_time.set(time);
+                self.state.change_metrics().saved_time.set(time);
                 Ok((shipper, QUIET))
             }
-            Err(error) if matches!(error, BackupError::Gap { .. }) || must_end(&self.app) => {
+            Err(error) if matches!(error, BackupError::Gap { .. }) || must_end(&self.state) => {
                 Err(error)
             }
             Err(error) => Ok((shipper, self.failures.add(error.to_string()))),

@@ -22,10 +22,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use kelson_api::etcdserverpb::AlarmType;
 use kelson_config::Config;
+use kelson_raft::Node;
+use kelson_storage::Reader;
 use parking_lot::Mutex;
 
-use crate::watch::read_notices::ReadNotices;
 use audit::Audit;
 use budget::{Budget, ConnectionBudget};
 use call::Call;
@@ -56,7 +58,6 @@ pub(crate) struct Activity {
     /// Where the changes of callers are logged.
     pub(crate) audit: Option<Audit>,
     pub(crate) tracer: Option<Tracer>,
-    pub(crate) read_notices: ReadNotices,
     clients: Mutex<HashMap<ClientName, Arc<Client>>>,
 }
 
@@ -67,8 +68,7 @@ impl Activity {
         // `serve` always sets the limit.
         let limit = Some(config.memory_limit.0).filter(|limit| *limit > 0);
         let budget = Arc::new(limit.map_or_else(Budget::default, Budget::new));
-        let read_notices = ReadNotices::new(config.feature_gates.enabled("ProgressAfterReads"));
-        Self { budget, read_notices, tracer: Tracer::start(config), ..Self::default() }
+        Self { budget, tracer: Tracer::start(config), ..Self::default() }
     }
 
     /// Begins a call on a connection. Takes the header with a given name from `header`.
@@ -111,6 +111,20 @@ impl Activity {
     /// The clients that are connected or were so lately.
     pub(crate) fn clients(&self) -> Vec<Arc<Client>> {
         self.clients.lock().values().cloned().collect()
+    }
+
+    /// Calls [`Activity::tick`] with the state of the store, until the future is dropped.
+    pub(crate) async fn run(self: Arc<Self>, node: Node, reader: Reader) {
+        let mut ticker = node.ticker(TICK);
+        loop {
+            let before = reader.revision();
+            self.budget.needs_login.store(reader.is_auth_enabled(), Relaxed);
+            ticker.tick().await;
+            let is_out_of_space = reader.alarms().iter().any(|on| on.alarm() == AlarmType::Nospace);
+            self.stalls.compacted.store(reader.compacted(), Relaxed);
+            self.stalls.is_out_of_space.store(is_out_of_space, Relaxed);
+            self.tick(reader.sizes().in_use.unsigned_abs(), reader.revision() != before);
+        }
     }
 
     /// Lets time pass. `store_bytes` is the size of the data, and `is_written` says whether they have

@@ -1,14 +1,15 @@
 //! Tells the changes of members and alarms as events. It compares the store with what it held a moment ago,
 //! so a change is told alike whether it came by the log, in a snapshot or from an etcd.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use kelson_api::etcdserverpb::{AlarmMember, Member};
 use kelson_raft::member_name;
 use kelson_storage::Reader;
 
-use crate::app::App;
 use crate::events::{tell, tell_trouble};
+use crate::migration::Migration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -30,19 +31,19 @@ impl View {
 
 /// Tells what changes from this call on, until the future is dropped. Call it once the member has caught
 /// up, or a new one would tell the whole past of its cluster.
-pub(crate) fn run(app: App) -> impl Future<Output = std::convert::Infallible> {
-    let reader = app.reader.clone();
+pub(crate) fn run(migration: Arc<Migration>) -> impl Future<Output = ()> {
+    let reader = migration.app.reader.clone();
     let mut old = View::of(&reader);
     async move {
         let mut applied = None;
-        let mut ticker = app.node.ticker(POLL_INTERVAL);
+        let mut ticker = migration.app.node.ticker(POLL_INTERVAL);
         loop {
             ticker.tick_or_idle(true).await;
             let now = reader.applied();
             if applied.replace(now) != Some(now) {
                 let new = View::of(&reader);
                 tell_removals(&old, &new);
-                new.members.iter().for_each(|row| tell_member(&app, &old, &new, row));
+                new.members.iter().for_each(|row| tell_member(&migration, &old, &new, row));
                 tell_alarms(&reader, &old, &new);
                 old = new;
             }
@@ -59,10 +60,10 @@ fn tell_removals(old: &View, new: &View) {
     }
 }
 
-fn tell_member(app: &App, old: &View, new: &View, row: &Member) {
+fn tell_member(migration: &Migration, old: &View, new: &View, row: &Member) {
     let id = row.id;
     let urls = || row.peer_ur_ls.join(",");
-    let name = || member_name(&app.reader, id);
+    let name = || member_name(&migration.app.reader, id);
     let Some(before) = old.members.iter().find(|before| before.id == id) else {
         let kind = if row.is_learner { "a learner" } else { "a voter" };
         let detail = format!("Member {id:x} is added as {kind}, at {}", urls());
@@ -78,11 +79,7 @@ fn tell_member(app: &App, old: &View, new: &View, row: &Member) {
     // A member that has never started counts as an etcd that may come.
     let runs_etcd = new.etcds.contains(&id);
     // Such a member has run Kelson for the whole window.
-    let ends_window = !runs_etcd
-        && match id == app.node.status().member_id {
-            true => app.rollback.window().is_some(),
-            false => app.probes.binaries.had_window(id),
-        };
+    let ends_window = !runs_etcd && migration.had_window(id);
     if !before.client_ur_ls.is_empty() && old.etcds.contains(&id) != runs_etcd && !ends_window {
         let (code, change) = match runs_etcd {
             true => ("hand-back", "is handed back to etcd"),

@@ -1,8 +1,11 @@
 //! What fills the cluster, what slows it and what is wrong with it, for the status page and the tools.
 //! Each member describes its own `state`; the one that is asked collects them, adds the fill of its
 //! store, and derives the findings. None of this needs a leader. The crate `kelson-report` has the model.
+//!
+//! `service` serves the reports over gRPC, and `status` as a web page. `changes` emits an event for each
+//! membership or alarm change.
 
-pub(crate) mod browse;
+mod browse;
 pub(crate) mod changes;
 mod compare;
 mod history;
@@ -29,8 +32,11 @@ use tokio::sync::Mutex;
 use tonic::Status;
 
 use crate::app::App;
+use crate::backups::BackupState;
 use crate::events::{USERS, unix_ms};
 use crate::migration::etcd_hashes::{Doubt, Results};
+use crate::restore::RestoreState;
+use crate::scrape::Sources;
 use history::History;
 
 /// Longest wait for the state of a member.
@@ -70,9 +76,10 @@ pub(crate) fn needs_certificate(config: &Config) -> bool {
 
 /// Makes the reports of one member.
 pub(crate) struct Reporter {
-    pub(crate) app: App,
-    /// What the comparisons of the keys have found.
-    pub(crate) comparisons: parking_lot::Mutex<Results>,
+    app: App,
+    sources: Sources,
+    restore: Arc<RestoreState>,
+    backups: Arc<BackupState>,
     config: Config,
     /// See [`State::migrated_release`].
     release: OnceLock<Option<String>>,
@@ -83,10 +90,17 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    pub(crate) fn new(app: &App, config: &Config) -> Arc<Self> {
+    pub(crate) fn new(
+        sources: &Sources,
+        restore: &Arc<RestoreState>,
+        backups: &Arc<BackupState>,
+        config: &Config,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            app: app.clone(),
-            comparisons: Default::default(),
+            app: sources.app.clone(),
+            sources: sources.clone(),
+            restore: Arc::clone(restore),
+            backups: Arc::clone(backups),
             config: config.clone(),
             release: OnceLock::new(),
             history: History::default(),
@@ -136,10 +150,10 @@ impl Reporter {
     /// This member's part of a report.
     pub(crate) async fn state(self: &Arc<Self>, for_support: bool) -> Result<State, Status> {
         self.blocking(move |reporter| {
-            let Self { app, config, history, comparisons, .. } = reporter;
-            let mut state = state::state(app, config, history);
+            let Self { sources, config, .. } = reporter;
+            let mut state = state::state(reporter);
             state.migrated_release = reporter.release();
-            let Results { revision, doubts, .. } = comparisons.lock().clone();
+            let Results { revision, doubts, .. } = sources.migration.comparisons.lock().clone();
             state.compared_revision = Some(revision);
             for (id, doubt) in doubts {
                 match doubt {
@@ -148,7 +162,7 @@ impl Reporter {
                 }
             }
             if for_support {
-                state.files = state::support_files(app, config);
+                state.files = state::support_files(sources, config);
             }
             state
         })
@@ -271,11 +285,10 @@ impl Reporter {
             peer_urls,
             ..Member::default()
         };
-        let app = &self.app;
+        let Sources { app, probes, .. } = &self.sources;
         member.is_followed = app.node.status().leader == Some(row.id);
-        if app.node.runs_etcd(row.id) && app.probes.active_since(row.id).is_some() {
-            member.etcd_version =
-                shortened(app.probes.version(row.id).unwrap_or_default().as_bytes());
+        if app.node.runs_etcd(row.id) && probes.active_since(row.id).is_some() {
+            member.etcd_version = shortened(probes.version(row.id).unwrap_or_default().as_bytes());
             return member;
         }
         let asked = unix_ms();

@@ -3,36 +3,36 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
-use kelson_backup::Keys;
 use kelson_config::version::KELSON_VERSION;
 use kelson_config::{Config, FLAGS};
 use kelson_etcd_files::Note;
-use kelson_raft::member_name;
-use kelson_report::model::{Backups, Certificate, Rollback, Sample, State};
+use kelson_report::model::{Certificate, Sample, State};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
-use super::history::{History, memory_bytes};
+use super::Reporter;
+use super::history::memory_bytes;
 use super::load::{load, ms};
-use crate::app::App;
 use crate::events::unix_ms;
-use crate::migration::binaries::{WindowDeadline, unix_ms_after};
-use crate::{logging, scrape};
+use crate::migration::rollback;
+use crate::scrape::{self, Sources};
+use crate::{backups, logging};
 
 /// Reads files, so it may block.
-pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
+pub(super) fn state(reporter: &Reporter) -> State {
+    let Reporter { sources, restore, config, history, .. } = reporter;
+    let Sources { app, probes, migration } = sources;
     let status = app.node.status();
     let now = unix_ms();
     let history = Vec::from(history.samples.lock().clone());
-    let backups = (!config.backup_to.is_empty()).then(|| app.metrics.backups());
-    let round_trips = app.probes.round_trips().into_iter();
-    let refusals = app.probes.refusals().into_iter();
-    let only_calling = app.probes.only_calling(std::time::Instant::now()).into_iter();
+    let round_trips = probes.round_trips().into_iter();
+    let refusals = probes.refusals().into_iter();
+    let only_calling = probes.only_calling(std::time::Instant::now()).into_iter();
     let sizes = app.reader.sizes();
     let (certificates, unreadable_certificates) = certificates(config, now / 1000);
     State {
         version: KELSON_VERSION.to_owned(),
-        rollback: rollback(app, config),
+        rollback: rollback::report(migration, config),
         unix_ms: now,
         is_leader: status.is_leader,
         has_leader: status.leader.is_some(),
@@ -48,7 +48,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         round_trips_ms: round_trips.map(|(id, time)| (format!("{id:x}"), ms(time))).collect(),
         refused_by: refusals.map(|(id, reason)| (format!("{id:x}"), reason)).collect(),
         only_calling: only_calling.map(|id| format!("{id:x}")).collect(),
-        http1_proxies: app.probes.http1_proxies.lock().values().cloned().collect(),
+        http1_proxies: migration.http1_proxies.lock().values().cloned().collect(),
         keys_memory_percent: Some(app.reader.keys_fill()),
         sync_ms: usual_sync_ms(&history),
         disk_stall_ms: ms(app.node.failover_state().disk_stall),
@@ -68,66 +68,15 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         certificates,
         unreadable_certificates,
         expects_backups: app.reader.expects_backups(),
-        lacks_confirmation: app.probes.lacks_confirmation.load(Relaxed),
+        lacks_confirmation: restore.lacks_confirmation.load(Relaxed),
         not_raised: Note::NotRaised.read(&app.reader).ok().flatten(),
-        backups: backups.map(|backups| Backups {
-            interval_seconds: backups.interval.get(),
-            age_seconds: Some(backups.verified_time.get())
-                .filter(|time| *time > 0)
-                .map(|time| now / 1000 - time),
-            failures: backups.failures.get(),
-            gaps: backups.gaps.get(),
-            on_duty: crate::backups::is_on_duty(app),
-            failing_seconds: app.probes.own_backups.failing_for().map(|time| time.as_secs()),
-            unshared: app.probes.own_backups.unshared(),
-            flags: backup_flags(config),
-            keys: Keys::read(&config.backup_key_file).map(|keys| keys.prints()).unwrap_or_default(),
-            held_retention: app.probes.own_backups.held_retention(),
-        }),
+        backups: backups::report(&reporter.backups, config, now),
         history,
         load: load(app),
         events: crate::events::all(),
         term: status.term,
         ..State::default()
     }
-}
-
-fn rollback(app: &App, config: &Config) -> Option<Rollback> {
-    let window = app.rollback.window();
-    let given_up = app.rollback.given_up(&app.reader);
-    if window.is_none() && given_up.is_none() {
-        return None;
-    }
-    let mut rollback = Rollback {
-        is_possible: window.is_some_and(|window| window.is_open()),
-        given_up: given_up.unwrap_or_default(),
-        window_seconds: config.rollback_window.as_secs(),
-        ..Rollback::default()
-    };
-    match app.probes.binaries.deadline(&app.node, &app.rollback, &app.reader) {
-        Some(WindowDeadline::In(left)) => rollback.until_unix_ms = Some(unix_ms_after(left)),
-        Some(WindowDeadline::WaitsFor(ids)) => {
-            rollback.waits_for = ids.iter().map(|id| member_name(&app.reader, *id)).collect();
-        }
-        None => {}
-    }
-    Some(rollback)
-}
-
-/// The flags that all members should have in common. Paths may differ, so the key file stands for its keys.
-fn backup_flags(config: &Config) -> BTreeMap<String, String> {
-    let is_common = |name: &str| {
-        name.starts_with("backup-keep") || ["backup-interval", "backup-lag"].contains(&name)
-    };
-    let flags = FLAGS.iter().filter(|flag| is_common(flag.name));
-    let keys = match config.backup_key_file.as_str() {
-        "" => "none".to_owned(),
-        path => Keys::read(path)
-            .map_or("unreadable".to_owned(), |keys| format!("key {}", keys.prints().join("+"))),
-    };
-    let flags =
-        flags.map(|flag| (flag.name, (flag.show)(config))).chain([("backup-key-file", keys)]);
-    flags.map(|(name, value)| (format!("--{name}"), value)).collect()
 }
 
 /// The median of the last five seconds that had syncs, so that a single slow one is no finding.
@@ -161,7 +110,7 @@ fn certificates(config: &Config, now: i64) -> (Vec<Certificate>, Vec<String>) {
 }
 
 /// The settings that are not the default, the metrics and the end of the log, without secrets.
-pub(super) fn support_files(app: &App, config: &Config) -> BTreeMap<String, String> {
+pub(super) fn support_files(sources: &Sources, config: &Config) -> BTreeMap<String, String> {
     let defaults = Config::default();
     let changed = FLAGS.iter().filter(|flag| (flag.show)(config) != (flag.show)(&defaults));
     let settings = changed.map(|flag| {
@@ -183,7 +132,8 @@ pub(super) fn support_files(app: &App, config: &Config) -> BTreeMap<String, Stri
         }
         flags += &format!("--{name}={value}\n");
     }
-    let metrics = scrape::page(&app.metrics, Some(app), false, &config.feature_gates, true);
+    let metrics =
+        scrape::page(&sources.app.metrics, Some(sources), false, &config.feature_gates, true);
     let metrics = String::from_utf8_lossy(&metrics).into_owned();
     [("flags.txt", flags), ("log.txt", log), ("metrics.txt", metrics)]
         .map(|(name, text)| (name.to_owned(), text))

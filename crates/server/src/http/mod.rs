@@ -19,8 +19,7 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::app::App;
-use crate::diagnostics::Reporter;
-use crate::diagnostics::status;
+use crate::diagnostics::{Reporter, status};
 use crate::gateway::Gateway;
 use crate::lease::Lessor;
 use crate::metrics::Metrics;
@@ -29,7 +28,7 @@ use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
 use crate::net::plain_http::{
     ListenerKind, body, error, method_not_allowed, not_found, redirect, with_type, wrong_host,
 };
-use crate::scrape;
+use crate::scrape::{self, Sources};
 
 /// Why the gateway refuses a client whose certificate names a user. Source: etcd.
 const NAME_IS_IGNORED: &str = "CommonName of client sending a request against gateway will be ignored \
@@ -56,6 +55,8 @@ struct HttpState {
     status: status::StatusPage,
     /// Set once the member runs.
     etcd_paths: OnceLock<EtcdPaths>,
+    /// Set once the member runs.
+    sources: OnceLock<Sources>,
     /// Why the start waits, while it does.
     standby: OnceLock<watch::Receiver<Option<Standby>>>,
 }
@@ -75,6 +76,7 @@ impl HttpService {
                 app,
                 metrics,
                 etcd_paths: OnceLock::new(),
+                sources: OnceLock::new(),
                 standby: OnceLock::new(),
                 gates: config.feature_gates.clone(),
                 status: status::StatusPage::new(config, gateway.clone()),
@@ -93,14 +95,11 @@ impl HttpService {
         self
     }
 
-    /// Gives the status page its content, once the member runs.
-    pub(crate) fn show(&self, reporter: Arc<Reporter>) {
+    /// Connects the metrics, the status page and the paths for etcd members to the running member.
+    pub(crate) fn attach(&self, sources: Sources, reporter: Arc<Reporter>, lessor: Arc<Lessor>) {
         self.state.status.reporter.get_or_init(|| reporter);
-    }
-
-    /// Begins to answer the members that run etcd.
-    pub(crate) fn serve_etcd_peers(&self, app: App, lessor: Arc<Lessor>) {
-        self.state.etcd_paths.get_or_init(|| EtcdPaths::new(app, lessor));
+        self.state.etcd_paths.get_or_init(|| EtcdPaths::new(sources.app.clone(), lessor));
+        self.state.sources.get_or_init(|| sources);
     }
 
     /// Answers one request.
@@ -238,7 +237,7 @@ impl HttpState {
         }
         let text = scrape::page(
             &self.metrics,
-            self.app.get(),
+            self.sources.get(),
             self.standby() == Some(Standby::Repairs),
             &self.gates,
             self.status.is_open_to(listener, request),

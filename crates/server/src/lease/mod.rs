@@ -510,10 +510,8 @@ mod tests {
             limits: Arc::new(limits),
             metrics: Arc::new(Metrics::new(false)),
             stopping,
-            probes: Arc::default(),
             traffic: TrafficByUrl::default(),
             activity: Arc::default(),
-            alarm_causes: Arc::default(),
         }));
         let grant = Op::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 100 });
         node.propose(grant).await.expect("proposed").result.expect("granted");

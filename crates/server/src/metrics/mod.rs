@@ -1,8 +1,9 @@
 //! Prometheus metrics with etcd's names, labels and buckets. This module holds the registry and the
 //! metrics that code updates as events happen. `scrape` reads others from their source at scrape
-//! time, `grpc` counts gRPC calls, `peers` counts traffic between members, and `backups` has those of
-//! scheduled backups. Updating a metric never blocks a request.
+//! time, with the help of `families`. `grpc` counts gRPC calls, and `peers` counts traffic between
+//! members. Updating a metric never blocks a request.
 
+pub(crate) mod families;
 pub(crate) mod grpc;
 pub(crate) mod peers;
 
@@ -18,8 +19,6 @@ use prometheus::{
 };
 use tonic::Code;
 
-use crate::backups::metrics as backups;
-
 /// All metrics that code updates itself. Fields are named like the metric, without `etcd_`.
 pub(crate) struct Metrics {
     registry: Registry,
@@ -27,8 +26,6 @@ pub(crate) struct Metrics {
     pub grpc: grpc::GrpcMetrics,
     /// Traffic between members.
     pub peers: peers::PeerMetrics,
-    backups: OnceLock<backups::BackupMetrics>,
-    backup_changes: OnceLock<backups::ChangeMetrics>,
 
     /// `etcd_server_health_success`: `/health` calls answered with true.
     pub server_health_success: IntCounter,
@@ -97,8 +94,6 @@ impl Metrics {
             grpc: grpc::GrpcMetrics::new(&registry, extensive),
             peers: peers::PeerMetrics::new(&registry),
             slow_reads: AtomicU64::new(0),
-            backups: OnceLock::new(),
-            backup_changes: OnceLock::new(),
             server_health_success: factory
                 .counter("etcd_server_health_success", "The number of successful health checks."),
             server_health_failures: factory
@@ -199,14 +194,9 @@ impl Metrics {
         }
     }
 
-    /// The metrics of scheduled backups. They are exported from the first call on.
-    pub(crate) fn backups(&self) -> &backups::BackupMetrics {
-        self.backups.get_or_init(|| backups::BackupMetrics::new(&self.registry))
-    }
-
-    /// The metrics of changes that are saved between backups. They are exported from the first call on.
-    pub(crate) fn backup_changes(&self) -> &backups::ChangeMetrics {
-        self.backup_changes.get_or_init(|| backups::ChangeMetrics::new(&self.registry))
+    /// Returns a factory for the metrics that a feature registers itself.
+    pub(crate) fn factory(&self) -> MetricFactory<'_> {
+        MetricFactory { registry: &self.registry }
     }
 
     /// Counts a stream whose next request cannot be read. As in etcd, it is no failure if the client
@@ -294,15 +284,15 @@ impl Drop for RunningOperation<'_> {
     }
 }
 
-/// Creates and registers metrics. It panics if two have the same name, which is a bug in this file.
+/// Creates and registers metrics. It panics if two have the same name, which is a bug.
 pub(crate) struct MetricFactory<'a> {
-    pub(crate) registry: &'a Registry,
+    registry: &'a Registry,
 }
 
 impl MetricFactory<'_> {
     fn register<T: Collector + Clone + 'static>(&self, made: prometheus::Result<T>) -> T {
-        let metric = made.expect("metric names of this file are valid");
-        self.registry.register(Box::new(metric.clone())).expect("each name of this file is new");
+        let metric = made.expect("metric names are valid");
+        self.registry.register(Box::new(metric.clone())).expect("each name is new");
         metric
     }
 

@@ -1,7 +1,6 @@
 //! Which binary each member has last answered with, and when the rollback window of this one ends.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use kelson_migration::RollbackState;
@@ -18,14 +17,14 @@ const ETCD_SEEN_AGO: &str = "kelson-etcd-seen-ago";
 
 /// What runs on a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Binary {
+pub(super) enum Binary {
     Etcd,
     Kelson,
 }
 
 /// When an open rollback window ends.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum WindowDeadline {
+pub(super) enum WindowDeadline {
     /// After so much more time, whatever the clock says.
     In(Duration),
     /// Not while these members run etcd, or have not answered since this one started.
@@ -33,14 +32,13 @@ pub(crate) enum WindowDeadline {
 }
 
 /// The time of day after a duration, for people. Unit: milliseconds since 1970.
-pub(crate) fn unix_ms_after(left: Duration) -> i64 {
+pub(super) fn unix_ms_after(left: Duration) -> i64 {
     unix_ms().saturating_add(left.as_millis().try_into().unwrap_or(i64::MAX))
 }
 
-#[derive(Default)]
-pub(crate) struct Binaries {
+pub(super) struct Binaries {
     /// `--rollback-window`.
-    pub(crate) window_length: OnceLock<Duration>,
+    window_length: Duration,
     known: Mutex<Known>,
 }
 
@@ -54,8 +52,12 @@ struct Known {
 }
 
 impl Binaries {
+    pub(super) fn new(window_length: Duration) -> Self {
+        Self { window_length, known: Mutex::default() }
+    }
+
     /// Records an answer. Returns whether the member has changed its binary in a way that the log does not tell.
-    pub(crate) fn hear(&self, member: u64, binary: Binary, metadata: &MetadataMap) -> bool {
+    pub(super) fn hear(&self, member: u64, binary: Binary, metadata: &MetadataMap) -> bool {
         let told = metadata.get(ETCD_SEEN_AGO).and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
         let seen_ago_ms = if binary == Binary::Etcd { Some(0) } else { told };
         let mut known = self.known.lock();
@@ -68,23 +70,23 @@ impl Binaries {
     }
 
     /// Only the time in the member's files: one that it has heard would grow on each way around.
-    pub(crate) fn tell(rollback: &RollbackState, metadata: &mut MetadataMap) {
+    pub(super) fn tell(rollback: &RollbackState, metadata: &mut MetadataMap) {
         if let Some(window) = rollback.window().filter(|window| window.is_open()) {
             let ago = window.etcd_seen().elapsed().as_millis() as u64;
             metadata.insert(ETCD_SEEN_AGO, ago.into());
         }
     }
 
-    pub(crate) fn of(&self, member: u64) -> Option<Binary> {
+    pub(super) fn of(&self, member: u64) -> Option<Binary> {
         self.known.lock().binaries.get(&member).copied()
     }
 
-    pub(crate) fn had_window(&self, member: u64) -> bool {
+    pub(super) fn had_window(&self, member: u64) -> bool {
         self.known.lock().had_window.contains(&member)
     }
 
     /// `None` unless this member's window is open.
-    pub(crate) fn deadline(
+    pub(super) fn deadline(
         &self,
         node: &Node,
         rollback: &RollbackState,
@@ -98,6 +100,6 @@ impl Binaries {
             return Some(WindowDeadline::WaitsFor(awaited));
         }
         let seen = self.known.lock().etcd_seen.max(Some(window.etcd_seen()))?;
-        Some(WindowDeadline::In(self.window_length.get()?.saturating_sub(seen.elapsed())))
+        Some(WindowDeadline::In(self.window_length.saturating_sub(seen.elapsed())))
     }
 }

@@ -3,12 +3,13 @@
 //! them, because the last etcd may have been the damaged one. A member stops if a majority has other keys.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kelson_etcd_files::Note;
 use kelson_report::majority::{Tally, UNDECIDED, replacement};
-use parking_lot::Mutex;
 
+use super::Migration;
 use crate::app::App;
 use crate::peers::key_hashes::{Poll, others};
 
@@ -68,10 +69,12 @@ impl Results {
     /// The members that are asked in any case, and then the Kelsons and the etcds that are asked only if
     /// needed. A hash pauses the writes of an etcd. So after its first answer only the Kelson member
     /// with the lowest id asks it, and only while it does not lead.
-    fn rounds(&self, app: &App, members: &[u64]) -> [Vec<u64>; 3] {
+    fn rounds(&self, migration: &Migration, members: &[u64]) -> [Vec<u64>; 3] {
+        let app = &migration.app;
         let node = &app.node;
         let status = app.node.status();
-        let is_running_kelson = |id: u64| app.runs_kelson(id) && node.active_since(id).is_some();
+        let is_running_kelson =
+            |id: u64| migration.runs_kelson(id) && node.active_since(id).is_some();
         let is_asker = !members.iter().any(|id| *id < status.member_id && is_running_kelson(*id));
         let mut rounds: [Vec<u64>; 3] = Default::default();
         for id in members {
@@ -112,7 +115,8 @@ impl Results {
 }
 
 /// Compares whenever there is a reason, until a majority has other keys.
-pub(crate) async fn until_different(app: &App, results: &Mutex<Results>) -> DiffersFromEtcd {
+pub(crate) async fn until_different(migration: Arc<Migration>) -> DiffersFromEtcd {
+    let Migration { app, comparisons: results, .. } = &*migration;
     let mut pause = PAUSE_MIN;
     let mut ticker = app.node.ticker(POLL_INTERVAL);
     loop {
@@ -123,7 +127,7 @@ pub(crate) async fn until_different(app: &App, results: &Mutex<Results>) -> Diff
             results.lock().rests.retain(|id, _| app.node.runs_etcd(*id));
         }
         let begun = Instant::now();
-        if let Err(difference) = compare(app, results).await {
+        if let Err(difference) = compare(&migration).await {
             return difference;
         }
         pause = (begun.elapsed() * PAUSE_PART).clamp(PAUSE_MIN, PAUSE_MAX);
@@ -131,7 +135,8 @@ pub(crate) async fn until_different(app: &App, results: &Mutex<Results>) -> Diff
 }
 
 /// Compares once, if there is a reason.
-pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), DiffersFromEtcd> {
+pub(crate) async fn compare(migration: &Migration) -> Result<(), DiffersFromEtcd> {
+    let Migration { app, comparisons: results, .. } = migration;
     let own = app.node.status().member_id;
     let members = others(app);
     let before = {
@@ -156,7 +161,7 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
     let Some(mut poll) = Poll::begin(app).await else { return Ok(()) };
     // Each answer costs its member a hash, so the rest is asked only if it is needed for a majority.
     let is_outvoted = |tally: &Tally<u32>| tally.wrong().contains(&own);
-    let [watched, kelsons, etcds] = results.lock().rounds(app, &members);
+    let [watched, kelsons, etcds] = results.lock().rounds(migration, &members);
     let is_routine = !is_new && watched.is_empty();
     let is_settled = |tally: &Tally<u32>| {
         tally.right().is_some()

@@ -2,6 +2,7 @@
 
 use kelson_api::peer::ReportRequest;
 use kelson_api::peer::side_client::SideClient;
+use kelson_config::Config;
 use kelson_etcd_files::{Note, QuotaNeed, QuotaRule, SnapshotFile};
 use tonic::Status;
 
@@ -32,4 +33,14 @@ async fn flag_of(app: &App, member: u64) -> Option<i64> {
     let reply = tokio::time::timeout(app.limits.request_timeout, asked).await.ok()?.ok()?;
     let state: State = serde_json::from_slice(&reply.get_ref().json).ok()?;
     state.quota_flag
+}
+
+/// Keeps the quota for `kelson export`, which does not see the flags.
+pub(crate) async fn note_quota(app: &App, config: &Config) {
+    let reader = app.reader.clone();
+    let flag = config.quota_flag();
+    let noted = tokio::task::spawn_blocking(move || Note::Quota.keep(&reader, flag)).await;
+    if let Ok(Err(error)) = noted {
+        tracing::warn!(%error, "cannot record the quota; give `kelson export` --quota-backend-bytes");
+    }
 }

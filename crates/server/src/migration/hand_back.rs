@@ -12,8 +12,8 @@ use kelson_etcd_files::QuotaRule;
 use tonic::{Request, Response, Status};
 
 use crate::app::App;
+use crate::peers::probe::STARTING;
 use crate::peers::version::Version;
-use crate::serve::member_query::STARTING;
 use crate::services::admission::Admission;
 
 /// The releases of etcd that can share a cluster with Kelson.

@@ -1,11 +1,12 @@
 //! The metrics of the rollback window.
 
+use super::Migration;
 use super::binaries::{WindowDeadline, unix_ms_after};
-use crate::app::App;
-use crate::scrape::MetricFamilies;
+use crate::metrics::families::MetricFamilies;
 
-pub(crate) fn add(families: &mut MetricFamilies, app: &App) {
-    let end = match app.probes.binaries.deadline(&app.node, &app.rollback, &app.reader) {
+pub(crate) fn add(families: &mut MetricFamilies, migration: &Migration) {
+    let app = &migration.app;
+    let end = match migration.deadline() {
         Some(WindowDeadline::In(left)) => (unix_ms_after(left) / 1000) as f64,
         Some(WindowDeadline::WaitsFor(_)) | None => 0.0,
     };

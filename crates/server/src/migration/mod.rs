@@ -8,12 +8,88 @@
 //! - `proxies` detects peer URLs that do not support HTTP/2.
 //! - `metrics` exports the state of the rollback window.
 
-pub(crate) mod binaries;
+mod binaries;
 pub(crate) mod etcd_hashes;
 pub(crate) mod etcd_peers;
-mod etcd_quota;
+pub(crate) mod etcd_quota;
 pub(crate) mod finalize;
 pub(crate) mod hand_back;
 pub(crate) mod metrics;
 pub(crate) mod proxies;
 pub(crate) mod rollback;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kelson_api::peer::VersionReply;
+use kelson_raft::member_name;
+use parking_lot::Mutex;
+use tonic::Response;
+use tonic::metadata::MetadataMap;
+
+use crate::app::App;
+use crate::events::tell;
+use binaries::{Binaries, Binary, WindowDeadline};
+
+/// What this member knows about the etcd members and the rollback windows of its cluster.
+pub(crate) struct Migration {
+    pub(crate) app: App,
+    binaries: Binaries,
+    /// The peer URLs that pass no HTTP/2, each with a text that says so.
+    pub(crate) http1_proxies: Mutex<BTreeMap<String, String>>,
+    /// What the comparisons of the keys have found.
+    pub(crate) comparisons: Mutex<etcd_hashes::Results>,
+}
+
+impl Migration {
+    /// `window_length` is `--rollback-window`.
+    pub(crate) fn new(app: &App, window_length: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            app: app.clone(),
+            binaries: Binaries::new(window_length),
+            http1_proxies: Mutex::default(),
+            comparisons: Mutex::default(),
+        })
+    }
+
+    /// Whether the log says that a member runs Kelson or, within a rollback window, its last answer does.
+    pub(crate) fn runs_kelson(&self, member: u64) -> bool {
+        let node = &self.app.node;
+        let is_own = member == node.status().member_id;
+        let is_in_window =
+            self.had_window(member) && (is_own || self.binaries.of(member) == Some(Binary::Kelson));
+        is_in_window || !node.may_run_etcd(member)
+    }
+
+    /// Whether a member has had a rollback window since this one started.
+    pub(crate) fn had_window(&self, member: u64) -> bool {
+        match member == self.app.node.status().member_id {
+            true => self.app.rollback.window().is_some(),
+            false => self.binaries.had_window(member),
+        }
+    }
+
+    /// When this member's rollback window ends. `None` unless it is open.
+    fn deadline(&self) -> Option<WindowDeadline> {
+        self.binaries.deadline(&self.app.node, &self.app.rollback, &self.app.reader)
+    }
+
+    /// Adds this feature's header to a probe reply.
+    pub(crate) fn write_headers(&self, headers: &mut MetadataMap) {
+        Binaries::tell(&self.app.rollback, headers);
+    }
+
+    /// Reads a member's probe reply. Within a rollback window, only these replies show that a member has
+    /// changed its binary.
+    pub(crate) fn observe_reply(&self, member: u64, answer: &Response<VersionReply>) {
+        let (binary, code, change) = match answer.get_ref().kelson_version.is_empty() {
+            true => (Binary::Etcd, "hand-back", "runs etcd again"),
+            false => (Binary::Kelson, "swap", "runs Kelson in place of etcd"),
+        };
+        if self.binaries.hear(member, binary, answer.metadata()) {
+            let detail = format!("{} {change}", member_name(&self.app.reader, member));
+            tell(code, Some(member), "a member changes its program", &detail);
+        }
+    }
+}

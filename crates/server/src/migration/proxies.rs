@@ -2,18 +2,21 @@
 //! yet, so the first migrated member has to tell of it, while etcd still has the quorum.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use kelson_raft::{Http2Answer, probe_http2};
 
-use crate::app::App;
+use super::Migration;
+use crate::peers::probes::Probes;
 
 /// Time between two tries of a URL that is not known to pass.
 const ROUND: Duration = Duration::from_secs(3);
 
 /// Runs until the future is dropped.
-pub(crate) async fn run(app: App) {
+pub(crate) async fn run(migration: Arc<Migration>, connections: Arc<Probes>) {
+    let app = &migration.app;
     let (_, own) = app.node.ids();
     let mut ticker = app.node.ticker(ROUND);
     let mut passing = BTreeSet::new();
@@ -24,22 +27,22 @@ pub(crate) async fn run(app: App) {
         if urls.iter().all(|(id, _)| *id == own) {
             urls.clear();
         }
-        app.probes.http1_proxies.lock().retain(|url, _| urls.iter().any(|(_, it)| it == url));
-        let answers = |id: u64| id == own || app.probes.active_since(id).is_some();
+        migration.http1_proxies.lock().retain(|url, _| urls.iter().any(|(_, it)| it == url));
+        let answers = |id: u64| id == own || connections.active_since(id).is_some();
         passing.retain(|url: &(u64, String)| urls.contains(url) && answers(url.0));
         urls.retain(|url| !passing.contains(url));
         let probes = urls.iter().map(|(_, url)| probe_http2(app.node.connector(), url));
         let probed = join_all(probes).await;
         for ((id, url), answer) in urls.into_iter().zip(probed) {
             match answer {
-                Ok((Http2Answer::Proxy(how), _)) => note_proxy(&app, id, url, how),
+                Ok((Http2Answer::Proxy(how), _)) => note_proxy(&migration, id, url, how),
                 Ok((Http2Answer::Refused, _)) if id == own => {
-                    note_proxy(&app, id, url, "it refuses HTTP/2".to_owned());
+                    note_proxy(&migration, id, url, "it refuses HTTP/2".to_owned());
                 }
                 // So does a proxy for TCP that takes its member for down.
                 Ok((Http2Answer::Closed, _)) if !app.node.runs_etcd(id) => {}
                 Ok(_) => {
-                    app.probes.http1_proxies.lock().remove(&url);
+                    migration.http1_proxies.lock().remove(&url);
                     passing.insert((id, url));
                 }
                 Err(_) => {}
@@ -48,9 +51,9 @@ pub(crate) async fn run(app: App) {
     }
 }
 
-fn note_proxy(app: &App, member: u64, url: String, how: String) {
+fn note_proxy(migration: &Migration, member: u64, url: String, how: String) {
     let text = format!("{url}: {how}");
-    if app.probes.http1_proxies.lock().insert(url, text.clone()).is_none() {
+    if migration.http1_proxies.lock().insert(url, text.clone()).is_none() {
         let words = "a peer URL leads through a proxy that passes no HTTP/2, which members of Kelson need between \
                      them: let the proxy pass TCP or speak HTTP/2 to its member, and migrate no other member until then";
         let detail = format!("A proxy passes no HTTP/2 at {text}");

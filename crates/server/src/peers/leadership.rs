@@ -3,14 +3,12 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use kelson_raft::Opinions;
+use kelson_raft::{Node, Opinions};
 
-use crate::app::App;
+use super::probes::Probes;
 
-pub(crate) fn share_opinions(app: &App) {
-    // Not the `App`, whose node would then own itself.
-    let probes = Arc::clone(&app.probes);
-    app.node.set_opinions(move || {
+pub(crate) fn share_opinions(node: &Node, probes: Arc<Probes>) {
+    node.set_opinions(move || {
         let now = Instant::now();
         let mut opinions = probes.leader_quality.lock().opinions(now);
         if let Some(since) = now.checked_sub(Opinions::CALL_SILENCE) {

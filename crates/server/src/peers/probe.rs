@@ -5,21 +5,25 @@
 //! member is told so once. To a member that answers, all connections are kept open.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kelson_api::command::MemberPublish;
 use kelson_api::command::command::Op;
 use kelson_api::peer::side_client::SideClient;
 use kelson_api::peer::{VersionReply, VersionRequest};
+use kelson_config::version::{ETCD_VERSION, KELSON_VERSION};
 use kelson_raft::{Node, member_name};
 use kelson_report::text::shortened;
 use tokio::task::{AbortHandle, Id, JoinSet};
-use tonic::Code;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Response};
 
-use super::leader_quality::SLOW_LEADER;
-use crate::app::{App, BackupAbility};
+use super::leader_quality::{SLOW_LEADER, write_avoidance};
+use super::probes::Probes;
+use crate::app::App;
 use crate::events::{tell, tell_trouble};
-use crate::migration::binaries::Binary;
 
 /// Time between two requests to a member that does not answer. Member changes require a member to
 /// have answered for some time, so the first answer must not come late. Source: how often etcd
@@ -34,8 +38,38 @@ const LEADER_ROUND: Duration = Duration::from_millis(200);
 /// Longest wait for an answer. Source: etcd's read timeout of peer connections.
 const ANSWER_TIME: Duration = Duration::from_secs(5);
 
+/// Header of a reply: the member has not published itself since its start.
+pub(crate) const STARTING: &str = "kelson-starting";
+
+/// Receives each reply with the id of its sender, so that other features can read their headers.
+pub(crate) type ReplyObserver = Arc<dyn Fn(u64, &Response<VersionReply>) + Send + Sync>;
+
+/// Builds the reply to a probe from `caller`. Other features add their own headers to it.
+pub(crate) fn reply(
+    app: &App,
+    probes: &Probes,
+    caller: u64,
+    request: &MetadataMap,
+) -> Response<VersionReply> {
+    probes.record_call(caller, Instant::now());
+    let mut response = Response::new(VersionReply {
+        etcd_version: ETCD_VERSION.to_owned(),
+        kelson_version: KELSON_VERSION.to_owned(),
+        speaks_etcd: true,
+        takes_caller_for_etcd: app.node.may_run_etcd(caller),
+    });
+    if request.contains_key(SLOW_LEADER) {
+        probes.leader_quality.lock().record_complaint(caller, Instant::now());
+    }
+    write_avoidance(&app.node, response.metadata_mut());
+    if !probes.has_published.load(Ordering::Relaxed) {
+        response.metadata_mut().insert(STARTING, 1.into());
+    }
+    response
+}
+
 /// Asks the other members until the future is dropped.
-pub(crate) async fn run(app: App) {
+pub(crate) async fn run(app: App, probes: Arc<Probes>, on_reply: ReplyObserver) {
     let mut ticker = app.node.ticker(RETRY);
     // Each member gets at most one request at a time, so a silent member does not delay the
     // requests to others.
@@ -59,7 +93,7 @@ pub(crate) async fn run(app: App) {
         let own = app.node.status().member_id;
         let members = app.reader.members().into_iter().map(|member| member.id);
         let others: Vec<u64> = members.filter(|id| *id != own).collect();
-        for member in app.probes.retain(&others) {
+        for member in probes.retain(&others) {
             asking.spawn(notify_removed(app.clone(), member));
         }
         while holders.try_join_next().is_some() {}
@@ -76,22 +110,23 @@ pub(crate) async fn run(app: App) {
         for &member in &others {
             let is_due = has_begun(ROUND)
                 || leader == Some(member) && !app.node.runs_etcd(member)
-                || app.probes.active_since(member).is_none();
-            if app.probes.active_since(member).is_some() {
+                || probes.active_since(member).is_none();
+            if probes.active_since(member).is_some() {
                 let hold = || holders.spawn(app.node.hold_connections(member));
                 holding.entry(member).or_insert_with(hold);
             }
             if is_due && !tasks.contains_key(&member) {
-                app.probes.record_request(member, Instant::now());
-                tasks.insert(member, asking.spawn(ask(app.clone(), member)).id());
+                probes.record_request(member, Instant::now());
+                let probe = ask(app.clone(), Arc::clone(&probes), Arc::clone(&on_reply), member);
+                tasks.insert(member, asking.spawn(probe).id());
             }
         }
-        let may_idle = others.iter().all(|id| app.probes.active_since(*id).is_some())
-            && !app.probes.leader_quality.lock().has_slow_round_trip();
+        let may_idle = others.iter().all(|id| probes.active_since(*id).is_some())
+            && !probes.leader_quality.lock().has_slow_round_trip();
         before = now;
         tokio::select! {
             tick = ticker.tick_or_idle(may_idle) => now = tick,
-            () = app.probes.unexpected_call.notified() => {}
+            () = probes.unexpected_call.notified() => {}
         }
     }
 }
@@ -108,11 +143,11 @@ async fn notify_removed(app: App, member: u64) -> u64 {
 }
 
 /// Asks one member for its version. Returns its id.
-async fn ask(app: App, member: u64) -> u64 {
+async fn ask(app: App, probes: Arc<Probes>, on_reply: ReplyObserver, member: u64) -> u64 {
     let started = Instant::now();
     let mut client = SideClient::new(app.node.peer_channel(member));
     let mut request = tonic::Request::new(VersionRequest {});
-    let quality = &app.probes.leader_quality;
+    let quality = &probes.leader_quality;
     if app.node.status().leader == Some(member)
         && quality.lock().complains(member, &app.node.voters(), started)
     {
@@ -125,24 +160,23 @@ async fn ask(app: App, member: u64) -> u64 {
     match answer {
         Ok(Ok(answer)) => {
             peers.round_trip.with_label_values(&[&to]).observe(started.elapsed().as_secs_f64());
-            app.probes.record_round_trip(member, started.elapsed());
+            probes.record_round_trip(member, started.elapsed());
             quality.lock().record(member, Instant::now(), started.elapsed());
             quality.lock().record_avoidance(member, answer.metadata());
-            app.probes.record_backup_ability(member, BackupAbility::read(answer.metadata()));
-            app.probes.own_backups.hear(answer.metadata());
-            note_binary(&app, member, &answer);
-            let answer = answer.into_inner();
-            if app.probes.version(member).is_some() && app.probes.active_since(member).is_none() {
+            on_reply(member, &answer);
+            let (headers, answer, _) = answer.into_parts();
+            probes.record_headers(member, headers);
+            if probes.version(member).is_some() && probes.active_since(member).is_none() {
                 let detail = format!("{} answers again", member_name(&app.reader, member));
                 tell("answer", Some(member), "remote peer answers again", &detail);
             }
-            app.probes.record_answer(member, answer.etcd_version, Instant::now());
+            probes.record_answer(member, answer.etcd_version, Instant::now());
             // etcd makes no such calls. Its messages come over the connections of this member.
             if answer.kelson_version.is_empty() {
-                app.probes.record_call(member, Instant::now());
+                probes.record_call(member, Instant::now());
             }
             if answer.takes_caller_for_etcd {
-                publish_again(&app).await;
+                publish_again(&app, &probes).await;
             }
         }
         Ok(Err(_)) | Err(_) => {
@@ -156,14 +190,14 @@ async fn ask(app: App, member: u64) -> u64 {
                 if refusal.code() == Code::FailedPrecondition
                     && is_listed(app.node.status().member_id)
                     && is_listed(member)
-                    && app.probes.record_refusal(member, &reason)
+                    && probes.record_refusal(member, &reason)
                 {
                     let detail =
                         format!("{} refuses requests: {reason}", member_name(&app.reader, member));
                     tell_trouble("refused", None, "a remote peer refuses this member", &detail);
                 }
             }
-            if app.probes.record_failure(member) {
+            if probes.record_failure(member) {
                 let own = format!("{:x}", app.node.status().member_id);
                 peers.disconnected.with_label_values(&[&own, &to]).inc();
                 let words = "lost TCP streaming connection with remote peer";
@@ -175,25 +209,13 @@ async fn ask(app: App, member: u64) -> u64 {
     member
 }
 
-/// Within a rollback window, only the answers tell when a member changes its binary.
-fn note_binary(app: &App, member: u64, answer: &tonic::Response<VersionReply>) {
-    let (binary, code, change) = match answer.get_ref().kelson_version.is_empty() {
-        true => (Binary::Etcd, "hand-back", "runs etcd again"),
-        false => (Binary::Kelson, "swap", "runs Kelson in place of etcd"),
-    };
-    if app.probes.binaries.hear(member, binary, answer.metadata()) {
-        let detail = format!("{} {change}", member_name(&app.reader, member));
-        tell(code, Some(member), "a member changes its program", &detail);
-    }
-}
-
 /// Repeats that this member runs Kelson, and says it for those that cannot because they are down. A member
 /// whose state has come from an etcd knows neither, and would let itself be exported into a cluster that
 /// expects no etcd.
-async fn publish_again(app: &App) {
+async fn publish_again(app: &App, probes: &Probes) {
     let own = app.node.status().member_id;
     for id in app.reader.members().iter().map(|row| row.id) {
-        let is_due = id == own || app.probes.active_since(id).is_none() && !app.node.runs_etcd(id);
+        let is_due = id == own || probes.active_since(id).is_none() && !app.node.runs_etcd(id);
         // After the barrier, this member knows if that one is being handed back.
         if !is_due
             || app.reader.storage_uuid(id).is_none()

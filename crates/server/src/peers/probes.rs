@@ -3,16 +3,14 @@
 //! answers.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, SetOnce};
+use tokio::sync::Notify;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use super::leader_quality::LeaderQuality;
-use crate::backups::health::{BackupAbility, BackupHealth};
-use crate::migration::binaries::Binaries;
 
 /// How long a member that has never answered does not count as down: after a start, the first
 /// connection may need several attempts.
@@ -24,24 +22,12 @@ const CALL_GAP: Duration = Duration::from_secs(2);
 /// What this member knows of its connections to the others.
 #[derive(Default)]
 pub(crate) struct Probes {
-    /// This member defragments by itself, or asks for its turn.
-    pub(crate) is_defragmenting: AtomicBool,
     members: Mutex<BTreeMap<u64, PeerState>>,
     /// Notified when a member calls that is not known to be connected.
-    pub(crate) unexpected_call: Notify,
+    pub(super) unexpected_call: Notify,
     /// This member has published itself since its start. It tells that to those who ask.
     pub(crate) has_published: AtomicBool,
-    /// It was restored, and the cluster has yet to raise the revision. It tells that, too.
-    pub(crate) awaits_raise: AtomicBool,
-    /// It has waited for long that a majority confirms its revision.
-    pub(crate) lacks_confirmation: AtomicBool,
-    /// Set once its revision is confirmed, and raised if it was restored. No backup may come before that.
-    pub(crate) has_checked_data: SetOnce<()>,
-    pub(crate) leader_quality: Mutex<LeaderQuality>,
-    pub(crate) own_backups: Arc<BackupHealth>,
-    pub(crate) binaries: Binaries,
-    /// The peer URLs that pass no HTTP/2, each with a text that says so.
-    pub(crate) http1_proxies: Mutex<BTreeMap<String, String>>,
+    pub(super) leader_quality: Mutex<LeaderQuality>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -56,16 +42,14 @@ struct PeerState {
     only_calls_since: Option<Instant>,
     /// From its last answer.
     version: Option<String>,
-    backups: BackupAbility,
+    /// The headers of its last reply. Other features interpret them.
+    headers: MetadataMap,
     round_trip: Duration,
     /// Why it takes no calls of this member.
     refusal: Option<String>,
 }
 
 impl Probes {
-    /// The header by which other members learn of `is_defragmenting`.
-    pub(crate) const DEFRAGMENTING: &str = "kelson-defragmenting";
-
     /// Since when a member has answered every request; `None` if it did not answer the last one.
     #[must_use]
     pub(crate) fn active_since(&self, member: u64) -> Option<Instant> {
@@ -97,18 +81,13 @@ impl Probes {
             .collect()
     }
 
-    pub(crate) fn record_backup_ability(&self, member: u64, ability: BackupAbility) {
-        self.members.lock().entry(member).or_default().backups = ability;
+    pub(super) fn record_headers(&self, member: u64, headers: MetadataMap) {
+        self.members.lock().entry(member).or_default().headers = headers;
     }
 
-    /// `None` if the member is down.
-    pub(crate) fn backup_ability(&self, member: u64) -> Option<BackupAbility> {
-        let told = self
-            .members
-            .lock()
-            .get(&member)
-            .and_then(|peer| peer.active_since.map(|_| peer.backups));
-        told.or_else(|| self.is_unknown(member, Instant::now()).then_some(BackupAbility::Unknown))
+    /// Returns a header of the member's last reply, even if the member has been disconnected since.
+    pub(crate) fn header(&self, member: u64, name: &str) -> Option<AsciiMetadataValue> {
+        self.members.lock().get(&member)?.headers.get(name).cloned()
     }
 
     pub(crate) fn record_round_trip(&self, member: u64, time: Duration) {

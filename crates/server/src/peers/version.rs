@@ -2,8 +2,10 @@
 //! the log. Only `kelson hand-back` lowers it. It switches no API of this server on or off; tools and other members
 //! read it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::probes::Probes;
 use crate::app::App;
 use kelson_api::command::ClusterVersionSet;
 use kelson_api::command::command::Op;
@@ -39,13 +41,13 @@ impl Version {
 }
 
 /// Sets the cluster version whenever this member leads and the stored one is missing or lower.
-pub(crate) async fn run(app: App) {
+pub(crate) async fn run(app: App, probes: Arc<Probes>) {
     let mut roles = app.node.watch_status();
     loop {
         // The guard on the status must not be held across the proposal.
         let is_leader = roles.borrow_and_update().is_leader;
         if is_leader {
-            raise(&app).await;
+            raise(&app, &probes).await;
         }
         let undecided = app.reader.cluster_version().is_none();
         let pause = if undecided { FIRST_INTERVAL } else { INTERVAL };
@@ -56,12 +58,12 @@ pub(crate) async fn run(app: App) {
     }
 }
 
-async fn raise(app: &App) {
+async fn raise(app: &App, probes: &Probes) {
     let own = app.node.status().member_id;
     let members = app.reader.members();
     let versions = members.iter().map(|member| match member.id {
         id if id == own => Version::parse(ETCD_CLUSTER_VERSION),
-        id => app.probes.version(id).as_deref().and_then(Version::parse),
+        id => probes.version(id).as_deref().and_then(Version::parse),
     });
     let stored = app.reader.cluster_version().as_deref().and_then(Version::parse);
     // The version may have been lowered for an etcd that is about to start. A restored cluster has none,

@@ -12,8 +12,10 @@ use kelson_raft::member_name;
 use kelson_storage::{OpenError, PendingRaise, blocking};
 use tokio::time::{Instant, sleep};
 
+use super::RestoreState;
 use crate::app::App;
 use crate::events::tell;
+use crate::migration::Migration;
 use crate::peers::key_hashes::others;
 use crate::peers::revisions::newest_state;
 
@@ -33,13 +35,17 @@ struct Others {
 }
 
 impl Others {
-    async fn ask(app: &App) -> Self {
+    async fn ask(migration: &Migration) -> Self {
+        let app = &migration.app;
         let answers = others(app).into_iter().map(async |id| (id, newest_state(app, id).await));
         let mut all = Self::default();
         for (id, answer) in join_all(answers).await {
             let is_unable = match answer {
                 Some(reply) => reply.awaits_raise.is_none(),
-                None => app.node.runs_etcd(id) || app.reader.has_served(id) && !app.runs_kelson(id),
+                None => {
+                    app.node.runs_etcd(id)
+                        || app.reader.has_served(id) && !migration.runs_kelson(id)
+                }
             };
             all.unable = all.unable.or(is_unable.then_some(id));
             all.has_silent |= answer.is_none() && !app.node.runs_etcd(id);
@@ -50,8 +56,8 @@ impl Others {
 }
 
 /// Reads the mark of a restore, and tells the other members of it from now on.
-pub(crate) fn announce(app: &App) -> Result<(), OpenError> {
-    app.probes.awaits_raise.store(PendingRaise::read(member_dir(app))?.is_some(), Relaxed);
+pub(crate) fn announce(app: &App, state: &RestoreState) -> Result<(), OpenError> {
+    state.awaits_raise.store(PendingRaise::read(member_dir(app))?.is_some(), Relaxed);
     Ok(())
 }
 
@@ -64,18 +70,20 @@ fn member_dir(app: &App) -> &Path {
 ///
 /// # Errors
 /// The mark cannot be read or removed.
-pub(crate) async fn before_serving(
-    app: &App,
+pub(super) async fn before_serving(
+    migration: &Migration,
+    state: &RestoreState,
     saved_revision: impl Future<Output = i64>,
 ) -> Result<(), OpenError> {
+    let app = &migration.app;
     let Some(pending) = blocking(|| PendingRaise::read(member_dir(app)))? else {
-        await_raise_of_others(app).await;
+        await_raise_of_others(migration).await;
         return Ok(());
     };
     let request = PendingRaise { floor: pending.floor.max(saved_revision.await), ..pending };
     let begun = Instant::now();
     while !pending.is_done(&app.reader) {
-        let others = Others::ask(app).await;
+        let others = Others::ask(migration).await;
         if others.has_silent && begun.elapsed() < START_WAIT {
             sleep(PAUSE).await;
         } else if let Some(id) = others.unable {
@@ -92,7 +100,7 @@ pub(crate) async fn before_serving(
         }
     }
     blocking(|| PendingRaise::remove(member_dir(app)))?;
-    app.probes.awaits_raise.store(false, Relaxed);
+    state.awaits_raise.store(false, Relaxed);
     if let Some(raised) = app.reader.raised().filter(|_| pending.is_done(&app.reader)) {
         let detail = format!("The revision has risen from {} to {}", raised.from, raised.to);
         tell("raise", None, "raised the revision, and compacted the earlier ones", &detail);
@@ -106,7 +114,8 @@ async fn propose(app: &App, pending: PendingRaise) -> Result<(), String> {
 }
 
 /// etcd's tools leave no mark, but another member of the same restore may have one.
-async fn await_raise_of_others(app: &App) {
+async fn await_raise_of_others(migration: &Migration) {
+    let app = &migration.app;
     let reader = &app.reader;
     let has_own_file = reader.is_imported() && reader.installed().index == 0;
     let begun = Instant::now();
@@ -114,7 +123,7 @@ async fn await_raise_of_others(app: &App) {
         && !reader.has_served(app.node.status().member_id)
         && reader.raised().is_none()
     {
-        let others = Others::ask(app).await;
+        let others = Others::ask(migration).await;
         let wait =
             if others.awaits_raise { RAISE_WAIT } else { START_WAIT * others.has_silent.into() };
         if begun.elapsed() >= wait {

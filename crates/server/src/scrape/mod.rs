@@ -6,28 +6,33 @@ pub(crate) mod peers;
 mod usage;
 
 use std::fs;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use kelson_config::FeatureGates;
 use kelson_config::version::{ETCD_VERSION, KELSON_VERSION};
 use kelson_storage::{DurationHistogram, StoreTimes};
 use procfs::process::Process;
-use prometheus::proto::{
-    Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType,
-};
 
 use crate::app::App;
 use crate::metrics::Metrics;
+use crate::metrics::families::{MetricFamilies, labels};
+use crate::migration::{self, Migration};
+use crate::peers::probes::Probes;
 
-/// Metric families that are being collected.
-#[derive(Default)]
-pub(crate) struct MetricFamilies(Vec<MetricFamily>);
+/// The parts of a running member that a scrape reads.
+#[derive(Clone)]
+pub(crate) struct Sources {
+    pub(crate) app: App,
+    pub(crate) probes: Arc<Probes>,
+    pub(crate) migration: Arc<Migration>,
+}
 
-/// The text of `/metrics`. `app` is `None` while the member is starting. `shows_prefixes` says whether
+/// The text of `/metrics`. `sources` is `None` while the member is starting. `shows_prefixes` says whether
 /// the reader may know the names of keys.
 pub(crate) fn page(
     metrics: &Metrics,
-    app: Option<&App>,
+    sources: Option<&Sources>,
     is_repairing: bool,
     gates: &FeatureGates,
     shows_prefixes: bool,
@@ -40,12 +45,12 @@ pub(crate) fn page(
         "1 while this member fetches another member's state in place of its own.",
         f64::from(is_repairing),
     );
-    match app {
-        Some(app) => {
-            consensus(&mut families, app);
+    match sources {
+        Some(Sources { app, probes, migration }) => {
+            consensus(&mut families, app, migration);
             store(&mut families, app);
             log(&mut families, app);
-            peers::refresh(&metrics.peers, app);
+            peers::refresh(&metrics.peers, app, probes);
             usage::budget(&mut families, app);
             if shows_prefixes {
                 usage::kinds(&mut families, app);
@@ -80,7 +85,7 @@ fn versions(families: &mut MetricFamilies, gates: &FeatureGates) {
     );
 }
 
-fn consensus(families: &mut MetricFamilies, app: &App) {
+fn consensus(families: &mut MetricFamilies, app: &App, migration: &Migration) {
     let status = app.node.status();
     let flag = |is_set: bool| f64::from(u8::from(is_set));
     families.gauge("etcd_server_has_leader", HAS_LEADER, flag(status.leader.is_some()));
@@ -136,7 +141,7 @@ fn consensus(families: &mut MetricFamilies, app: &App) {
         "Whether this member leads only while no other can.",
         f64::from(u8::from(app.node.avoids_leadership())),
     );
-    crate::migration::metrics::add(families, app);
+    migration::metrics::add(families, migration);
     families.gauge(
         "kelson_backups_expected",
         "1 from the first backup of the cluster until `kelson backup off`.",
@@ -453,87 +458,6 @@ fn octets_of(netstat: &str) -> Option<(f64, f64)> {
     Some((column("InOctets")?, column("OutOctets")?))
 }
 
-fn labels(pairs: &[(&str, &str)]) -> Vec<LabelPair> {
-    let pair = |(name, value): &(&str, &str)| {
-        let mut label = LabelPair::default();
-        label.set_name((*name).to_owned());
-        label.set_value((*value).to_owned());
-        label
-    };
-    pairs.iter().map(pair).collect()
-}
-
-impl MetricFamilies {
-    fn push(&mut self, name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) {
-        let mut family = MetricFamily::default();
-        family.set_name(name.to_owned());
-        family.set_help(help.to_owned());
-        family.set_field_type(kind);
-        family.set_metric(metrics);
-        self.0.push(family);
-    }
-
-    pub(crate) fn gauge(&mut self, name: &str, help: &str, value: f64) {
-        self.gauges(name, help, vec![(Vec::new(), value)]);
-    }
-
-    /// Adds a gauge with one sample per set of labels. `rows` must not be empty.
-    fn gauges(&mut self, name: &str, help: &str, rows: Vec<(Vec<LabelPair>, f64)>) {
-        let metric = |(labels, value)| {
-            let mut gauge = Gauge::default();
-            gauge.set_value(value);
-            let mut metric = Metric::from_label(labels);
-            metric.set_gauge(gauge);
-            metric
-        };
-        let metrics = rows.into_iter().map(metric).collect();
-        self.push(name, help, MetricType::GAUGE, metrics);
-    }
-
-    fn counter(&mut self, name: &str, help: &str, value: u64) {
-        self.float_counter(name, help, value as f64);
-    }
-
-    fn float_counter(&mut self, name: &str, help: &str, value: f64) {
-        let mut counter = Counter::default();
-        counter.set_value(value);
-        let mut metric = Metric::default();
-        metric.set_counter(counter);
-        self.push(name, help, MetricType::COUNTER, vec![metric]);
-    }
-
-    /// Adds a histogram for each set of labels; none if there are no rows.
-    fn histograms(
-        &mut self,
-        name: &str,
-        help: &str,
-        rows: Vec<(Vec<LabelPair>, DurationHistogram)>,
-    ) {
-        if rows.is_empty() {
-            return;
-        }
-        let metric = |(labels, times): (Vec<LabelPair>, DurationHistogram)| {
-            let mut cumulative_count = 0;
-            let cumulative = times.buckets.iter().map(|(bound, calls)| {
-                cumulative_count += calls;
-                let mut bucket = Bucket::default();
-                bucket.set_upper_bound(*bound);
-                bucket.set_cumulative_count(cumulative_count);
-                bucket
-            });
-            let mut histogram = Histogram::default();
-            histogram.set_bucket(cumulative.collect());
-            histogram.set_sample_count(times.count);
-            histogram.set_sample_sum(times.seconds);
-            let mut metric = Metric::from_label(labels);
-            metric.set_histogram(histogram);
-            metric
-        };
-        let metrics = rows.into_iter().map(metric).collect();
-        self.push(name, help, MetricType::HISTOGRAM, metrics);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -559,19 +483,5 @@ mod tests {
         assert_eq!(octets_of(text), Some((4.0, 5.0)));
         assert_eq!(octets_of("IpExt: InOctets\nIpExt: 4\n"), None);
         assert_eq!(octets_of(""), None);
-    }
-
-    #[test]
-    fn histograms_are_cumulative() {
-        let mut families = MetricFamilies::default();
-        let times = DurationHistogram { buckets: vec![(1.0, 2), (2.0, 3)], count: 6, seconds: 9.5 };
-        families.histograms("h", "", vec![(labels(&[("op", "x")]), times)]);
-        families.histograms("none", "", Vec::new());
-        assert_eq!(families.0.len(), 1);
-        let histogram = families.0[0].get_metric()[0].get_histogram().clone();
-        let counts: Vec<u64> =
-            histogram.get_bucket().iter().map(Bucket::cumulative_count).collect();
-        assert_eq!(counts, [2, 5]);
-        assert_eq!(histogram.get_sample_count(), 6);
     }
 }

@@ -3,14 +3,15 @@
 
 use crate::app::App;
 use crate::metrics::peers::PeerMetrics;
+use crate::peers::probes::Probes;
 
 /// Updates `peers` from the running member.
-pub(crate) fn refresh(peers: &PeerMetrics, app: &App) {
+pub(crate) fn refresh(peers: &PeerMetrics, app: &App, probes: &Probes) {
     peers.active.reset();
     peers.known.reset();
     let own = format!("{:x}", app.node.status().member_id);
     peers.known.with_label_values(&[&own, &own]).set(1);
-    for (member, is_active) in connections(app) {
+    for (member, is_active) in connections(app, probes) {
         let labels = [own.as_str(), &format!("{member:x}")];
         peers.active.with_label_values(&labels).set(i64::from(is_active));
         peers.known.with_label_values(&labels).set(1);
@@ -27,9 +28,9 @@ pub(crate) fn refresh(peers: &PeerMetrics, app: &App) {
 }
 
 /// The ids of all other members and whether they are connected.
-fn connections(app: &App) -> Vec<(u64, bool)> {
+fn connections(app: &App, probes: &Probes) -> Vec<(u64, bool)> {
     let own = app.node.status().member_id;
     let members = app.reader.members().into_iter().map(|member| member.id);
     let others = members.filter(|id| *id != own);
-    others.map(|id| (id, app.probes.active_since(id).is_some())).collect()
+    others.map(|id| (id, probes.active_since(id).is_some())).collect()
 }

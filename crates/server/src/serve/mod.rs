@@ -1,13 +1,18 @@
 //! Runs the server process: binds the listeners, starts the member, connects the services to the
 //! sockets, waits for a signal, and shuts everything down in order. It handles no requests itself.
+//!
+//! `server` has the listeners and the order of the start, `features` creates the state of each feature, and
+//! `tasks` starts their tasks.
 
 mod again;
 mod consensus_thread;
 pub(crate) mod discovery;
-pub(crate) mod member_query;
+pub(crate) mod features;
+mod member_query;
 mod memory;
 mod node_config;
 mod notify;
+mod publish;
 mod repair;
 mod server;
 pub(crate) mod tasks;
@@ -29,7 +34,7 @@ use crate::migration::etcd_hashes::DiffersFromEtcd;
 use crate::net::dial::Dialer;
 use crate::net::shutdown::{Signals, StopSignal};
 use crate::peers::corruption::Inconsistent;
-use crate::peers::revisions::OtherRevision;
+use crate::restore::{CheckError, OtherRevision};
 use again::Reason;
 pub use again::failure_code;
 use discovery::DiscoveryError;
@@ -112,6 +117,16 @@ pub enum ExitReason {
     Removed,
 }
 
+impl From<CheckError> for ServeError {
+    fn from(error: CheckError) -> Self {
+        match error {
+            CheckError::Revision(error) => error.into(),
+            CheckError::Keys(error) => error.into(),
+            CheckError::Mark(error) => StartError::from(error).into(),
+        }
+    }
+}
+
 /// Runs the member until a signal arrives or the cluster removes it. When this returns, all
 /// services have stopped and all data are on disk.
 ///
@@ -144,7 +159,7 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
         started = server.start_member(&config, &dialer, traffic, token_provider) => Ok(started?),
         signal = signals.received() => Err(signal),
     };
-    let member = match started {
+    let mut member = match started {
         Ok(member) => member,
         Err(signal) => {
             let end = Ok(ExitReason::Signal(signal));
@@ -153,15 +168,16 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
             return end;
         }
     };
-    repair::note_start(&member.app.node, Path::new(&config.data_dir), &set_aside);
+    let node = member.features.app.node.clone();
+    repair::note_start(&node, Path::new(&config.data_dir), &set_aside);
     let served = tokio::select! {
-        error = server.serve_member(&member, &config) => Err(error),
+        error = server.serve_member(&mut member, &config) => Err(error),
         signal = signals.received() => Ok(ExitReason::Signal(signal)),
-        error = until_displaced(&member.app.node, &config) => Err(error),
-        never = repair::note_members(&member.app.node) => match never {},
-        ending = member.app.node.ended() => match ending {
+        error = until_displaced(&node, &config) => Err(error),
+        never = repair::note_members(&node) => match never {},
+        ending = node.ended() => match ending {
             Ending::Removed => Ok(ExitReason::Removed),
-            Ending::Outdated => Err(member.app.node.outdated_error().into()),
+            Ending::Outdated => Err(node.outdated_error().into()),
             Ending::Restart => again::start_again(Reason::Other, "this member takes part in its cluster; starting again with the data of etcd"),
         },
     };

@@ -1,68 +1,54 @@
 //! The listeners of the process, and the member that they serve.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use http::Request;
-use kelson_api::command::{MemberPublish, command::Op};
 use kelson_config::{Config, TlsSettings, Url};
-use kelson_etcd_files::Note;
 use kelson_member::NO_DATA;
 use kelson_net::tls::ServerTls;
 use kelson_net::token::TokenProvider;
 use kelson_raft::{NodeConfig, Standby, StartError};
 use kelson_report::model::REPAIRING;
-use kelson_storage::{DefragmentError, Reader, StoreMaintenance};
+use kelson_storage::StoreMaintenance;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
 
 use super::consensus_thread::ConsensusThread;
-use super::member_query;
+use super::features::Features;
 use super::node_config::{is_behind_proxy, node_config, sole_voter_wait};
-use super::tasks as background;
-use super::{ServeError, notify, texts};
+use super::publish::publish;
+use super::tasks::{Stage, Tasks};
+use super::{ServeError, member_query, notify};
 use crate::app::App;
 use crate::auth::authenticator::Authenticator;
-use crate::backups::{Backups, Schedule};
+use crate::backups::Backups;
 use crate::clients::Activity;
 use crate::clients::audit::Audit;
-use crate::diagnostics::Reporter;
-use crate::diagnostics::changes;
 use crate::diagnostics::service::EarlyReport;
+use crate::diagnostics::status::log_status_page;
 use crate::events::{self, EventFile};
 use crate::gateway::Gateway;
 use crate::http::HttpService;
 use crate::metrics::Metrics;
 use crate::metrics::peers::TrafficByUrl;
-use crate::migration::etcd_hashes;
-use crate::migration::{finalize, hand_back, rollback};
+use crate::migration::etcd_quota::note_quota;
 use crate::net::dial::Dialer;
 use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::{ConnectionLimit, ConnectionRules, Listener, OverTls};
 use crate::net::peer_layer::PeerGrpcService;
 use crate::net::plain_http::ListenerKind;
 use crate::net::shutdown::Shutdown;
-use crate::peers::{corruption, revisions};
-use crate::restore::raise;
-use crate::space::quota;
+use crate::peers::corruption;
+use crate::restore::{check_imported_data, raise};
+use crate::space::bootstrap::defragment_at_start;
 use crate::watch::peer_reads;
-use crate::{backups, diagnostics, services};
-
-/// Pause between two attempts to publish this member's name and client URLs.
-const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 
 /// After this time on the files of an etcd, the member tells that it has found no majority.
 const MAJORITY_WAIT: Duration = Duration::from_secs(3);
-
-/// Longest wait for the first comparison of the keys. With more data, the member serves before it knows.
-const FIRST_COMPARISON: Duration = Duration::from_secs(3);
-/// The time between two comparisons while the members disagree.
-const DISPUTE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Time for responses to leave their sockets after the last request has ended.
 const FLUSH_TIME: Duration = Duration::from_millis(50);
@@ -104,14 +90,8 @@ enum ClientRole {
 
 /// The running member and its background tasks.
 pub(super) struct RunningMember {
-    pub(super) app: App,
-    background: background::Tasks,
-    reporter: Arc<Reporter>,
-    backups: Option<Backups>,
-    /// `None` while the files still belong to etcd.
-    events: Option<EventFile>,
-    /// Make scheduled backups, and record the history for reports.
-    tasks: JoinSet<()>,
+    pub(super) features: Arc<Features>,
+    tasks: Tasks,
 }
 
 impl Server {
@@ -302,7 +282,7 @@ impl Server {
         let own_dir = node.data_dir().filter(|_| !node.waits_for_majority());
         let events = own_dir
             .map(|dir| events::begin(dir.member_dir(), &config.name, node.status().member_id));
-        defragment_at_start(config, &reader).await?;
+        defragment_at_start(config, &reader).await.map_err(ServeError::Defragment)?;
         let authenticator =
             Authenticator::new(node.clone(), reader.clone()).with_flags(token_provider, config);
         let app = App {
@@ -313,33 +293,23 @@ impl Server {
             limits: Arc::new(config.limits()),
             metrics: Arc::clone(&self.metrics),
             stopping: self.shutdown.stopping(),
-            probes: Arc::default(),
             traffic,
             activity: Arc::new(activity),
-            alarm_causes: Arc::default(),
         };
-        app.probes.binaries.window_length.get_or_init(|| config.rollback_window);
-        raise::announce(&app).map_err(StartError::from)?;
-        let background = background::start(&app, &background::CorruptionChecks::new(config));
-        let mut tasks = JoinSet::new();
-        if let Some(events) = &events {
-            tasks.spawn(events.clone().run().boxed());
-        }
-        let reporter = Reporter::new(&app, config);
-        tasks.spawn(Arc::clone(&reporter).run().boxed());
-        self.http.show(Arc::clone(&reporter));
-        self.early_report.get_or_init(|| EarlyReport::new(&reporter));
-        self.http.serve_etcd_peers(app.clone(), background.lessor());
-        let backups =
-            Schedule::from_flags(config).map(|schedule| Backups::start(&app, schedule, &mut tasks));
-        if backups.is_none() {
-            app.probes.own_backups.note_no_schedule();
-        }
-        let routes = app.node.peer_routes();
-        let side = member_query::server(&app, background.lessor(), Arc::clone(&reporter));
-        let routes = routes.add_service(side).add_service(peer_reads::server(&app));
-        let routes = routes.add_service(background.lessor().times_server());
-        let routes = routes.add_service(app.authenticator.peer_service());
+        let (features, backup_tasks) = Features::new(app.clone(), config, events);
+        raise::announce(&app, &features.restore).map_err(StartError::from)?;
+        let mut tasks = Tasks::default();
+        tasks.start(Stage::Running(backup_tasks), &features, config);
+        let Features { sources, reporter, lessor, read_notices, .. } = &*features;
+        self.http.attach(sources.clone(), Arc::clone(reporter), Arc::clone(lessor));
+        self.early_report.get_or_init(|| EarlyReport::new(reporter));
+        let routes = app
+            .node
+            .peer_routes()
+            .add_service(member_query::server(Arc::clone(&features)))
+            .add_service(peer_reads::server(app.node.clone(), Arc::clone(read_notices)))
+            .add_service(Arc::clone(lessor).times_server())
+            .add_service(app.authenticator.peer_service());
         self.peer_grpc.send_replace(Some(PeerGrpcService::new(
             routes,
             app.node.clone(),
@@ -347,14 +317,19 @@ impl Server {
             Arc::clone(&app.metrics),
         )));
         // This cannot fail, because a server starts only one member.
-        let _is_first = self.app.set(app.clone());
-        Ok(RunningMember { app, background, reporter, backups, events, tasks })
+        let _is_first = self.app.set(app);
+        Ok(RunningMember { features, tasks })
     }
 
     /// Waits until the member has caught up, publishes its name and client URLs, and then serves
     /// gRPC clients. It returns only if this member must not serve.
-    pub(super) async fn serve_member(&self, member: &RunningMember, config: &Config) -> ServeError {
-        let app = &member.app;
+    pub(super) async fn serve_member(
+        &self,
+        member: &mut RunningMember,
+        config: &Config,
+    ) -> ServeError {
+        let RunningMember { features, tasks } = member;
+        let app = &features.app;
         if config.avoid_leadership {
             app.node.avoid_leadership();
         }
@@ -388,24 +363,22 @@ impl Server {
         {
             return error.into();
         }
-        let results = &member.reporter.comparisons;
         let compares = config.feature_gates.enabled("CompareWithEtcd");
-        if let Err(error) = check_imported_data(member, compares).await {
-            return error;
+        let saved = OptionFuture::from(features.backups.as_ref().map(Backups::highest_revision));
+        let saved = saved.map(Option::unwrap_or_default);
+        if let Err(error) =
+            check_imported_data(&features.migration, &features.restore, compares, saved).await
+        {
+            return error.into();
         }
         // The tokens read from the log may have expired long ago.
         StoreMaintenance::of(&app.reader).forget_tokens();
-        let window = app.rollback.window().filter(|window| window.is_open());
+        let has_open_window = app.rollback.window().is_some_and(|window| window.is_open());
         // As in etcd, publish first: the first response to a client can then name this member.
-        publish(app, config).await;
-        // Not sooner: the member's own log may lack an alarm that it has proposed.
-        app.alarm_causes.earlier_start.store(quota::is_raised(app), Ordering::Release);
-        let changes = changes::run(app.clone());
-        let (routes, direct) = services::for_clients(app, member.background.lessor());
-        let routes = routes.add_service(hand_back::server(app));
-        let routes = routes.add_service(finalize::server(app));
-        let routes = routes.add_service(backups::service::server(app, member.backups.clone()));
-        let services = (routes.add_service(diagnostics::service::server(&member.reporter)), direct);
+        publish(app, &features.probes, config).await;
+        features.space.note_earlier_alarm(app);
+        let (services, watch) = features.client_services();
+        tasks.start(Stage::Serving { watch, has_open_window }, features, config);
         let slow = app.limits.warning_unary_request_duration;
         let metrics = Arc::clone(&self.metrics);
         let grpc = GrpcService::new(services, metrics, self.shutdown.clone(), slow);
@@ -423,30 +396,22 @@ impl Server {
         }
         log_status_page(config);
         notify::log_failure(notify::notify("READY=1"));
-        let after_window = async {
-            if let Some(window) = window {
-                rollback::until_ended(app, window).await;
-                publish(app, config).await;
-            }
-            std::future::pending().await
-        };
-        tokio::select! {
-            never = after_window => never,
-            difference = etcd_hashes::until_different(app, results), if compares => difference.into(),
-            never = changes => match never {},
-        }
+        tasks.failure().await
     }
 
     /// Shuts everything down in order. The leader hands over its role first, so that the cluster
     /// needs no election timeout. The listeners then refuse new requests and wait for open ones,
     /// and connections close. At last the background tasks stop and the member writes its final
     /// checkpoint; until then it still answers other members.
-    pub(super) async fn stop(mut self, member: Option<RunningMember>) {
-        let backups = member.as_ref().and_then(|member| member.backups.as_ref());
+    pub(super) async fn stop(mut self, mut member: Option<RunningMember>) {
+        if let Some(member) = &mut member {
+            member.tasks.begin_shutdown();
+        }
+        let backups = member.as_ref().and_then(|member| member.features.backups.as_ref());
         // The next leader may be about to stop, too.
         OptionFuture::from(backups.map(Backups::save_changes)).await;
-        if let Some(RunningMember { app, .. }) = &member {
-            app.node.resign().await;
+        if let Some(member) = &member {
+            member.features.app.node.resign().await;
         }
         self.shutdown.begin();
         self.shutdown.drained(self.request_timeout).await;
@@ -454,12 +419,12 @@ impl Server {
         self.shutdown.close();
         while self.tasks.join_next().await.is_some() {}
         OptionFuture::from(backups.map(Backups::save_changes)).await;
-        if let Some(RunningMember { app, background, events, mut tasks, .. }) = member {
-            background.lessor().wait_for_heir().await;
-            tasks.shutdown().await;
-            background.stop().await;
+        if let Some(RunningMember { features, tasks }) = member {
+            let Features { app, lessor, events, .. } = &*features;
+            lessor.wait_for_heir().await;
+            tasks.stop().await;
             OptionFuture::from(events.as_ref().map(EventFile::flush)).await;
-            app.node.shutdown().await;
+            app.node.clone().shutdown().await;
             if let Some(audit) = &app.activity.audit {
                 audit.flush().await;
             }
@@ -469,38 +434,6 @@ impl Server {
         while self.peer_tasks.join_next().await.is_some() {}
         tracing::info!("closed etcd server");
     }
-}
-
-/// Compares data that come from a file with those of the other members, and raises the revision after a restore.
-async fn check_imported_data(member: &RunningMember, compares: bool) -> Result<(), ServeError> {
-    let app = &member.app;
-    let is_unconfirmed = compares && etcd_hashes::is_unconfirmed(app).await;
-    let revisions = OptionFuture::from(is_unconfirmed.then(|| revisions::confirm(app)));
-    let keys = || {
-        tokio::time::timeout(
-            FIRST_COMPARISON,
-            etcd_hashes::compare(app, &member.reporter.comparisons),
-        )
-    };
-    // At once, because an etcd applies no write while it answers either question.
-    let (revisions, keys) = tokio::join!(revisions, OptionFuture::from(compares.then(keys)));
-    // Other revisions come first: they are the cause if the keys differ as well.
-    revisions.transpose()?;
-    keys.and_then(Result::ok).transpose()?;
-    let own = app.node.status().member_id;
-    // No majority says yet whose keys are right, so a restored member waits. A migrated member has served its keys
-    // as etcd, and to hold it back would only cause an outage.
-    let is_restored = is_unconfirmed && app.reader.restored_at().is_some();
-    while is_restored && member.reporter.comparisons.lock().doubts.contains_key(&own) {
-        tokio::time::sleep(DISPUTE_PAUSE).await;
-        etcd_hashes::compare(app, &member.reporter.comparisons).await?;
-    }
-    let saved = OptionFuture::from(member.backups.as_ref().map(Backups::highest_revision));
-    raise::before_serving(app, saved.map(Option::unwrap_or_default))
-        .await
-        .map_err(StartError::from)?;
-    let _is_first = app.probes.has_checked_data.set(());
-    Ok(())
 }
 
 /// The error after which a client tries another member, while this one waits for a majority. A client
@@ -513,102 +446,4 @@ async fn send_on(is_watch: bool, requires_leader: bool) -> Status {
         tokio::time::sleep(MAJORITY_WAIT).await;
     }
     kelson_api::Error::NoLeader.into()
-}
-
-fn log_status_page(config: &Config) {
-    let clients = config.listen_client_urls.iter().filter(|_| config.status_on_client_urls);
-    let urls = config.listen_metrics_urls.iter().chain(clients);
-    let pages: Vec<_> = urls.map(|url| format!("{url}/status")).collect();
-    let tools = "`kelson top`, `kelson doctor` and `kelson events` show the cluster";
-    match config.status_page {
-        true if pages.is_empty() => {
-            tracing::info!("--listen-metrics-urls gives a status page; {tools}")
-        }
-        true => tracing::info!(urls = pages.join(","), "serving the status page; {tools}, too"),
-        false => tracing::info!("{tools}"),
-    }
-}
-
-/// Keeps the quota for `kelson export`, which does not see the flags.
-async fn note_quota(app: &App, config: &Config) {
-    let reader = app.reader.clone();
-    let flag = config.quota_flag();
-    let noted = tokio::task::spawn_blocking(move || Note::Quota.keep(&reader, flag)).await;
-    if let Ok(Err(error)) = noted {
-        tracing::warn!(%error, "cannot record the quota; give `kelson export` --quota-backend-bytes");
-    }
-}
-
-/// Publishes this member's name and client URLs through Raft. Retries until it succeeds.
-async fn publish(app: &App, config: &Config) {
-    let id = app.node.status().member_id;
-    let client_urls = texts(&config.advertise_client_urls);
-    // Without it, all members of all versions expect an etcd here, and write the log for one.
-    let storage_uuid = match app.rollback.window().is_some_and(|window| window.is_open()) {
-        true => Bytes::new(),
-        false => Bytes::copy_from_slice(&app.node.storage_uuid()),
-    };
-    loop {
-        let message = MemberPublish {
-            id,
-            name: config.name.clone(),
-            client_urls: client_urls.clone(),
-            storage_uuid: storage_uuid.clone(),
-        };
-        match app.node.propose(Op::MemberPublish(message)).await {
-            Ok(outcome) if outcome.result.is_ok() => break,
-            Ok(outcome) => tracing::warn!(result = ?outcome.result, "cannot publish the member"),
-            Err(error) => tracing::warn!(%error, "cannot publish the member; trying again"),
-        }
-        tokio::time::sleep(PUBLISH_RETRY).await;
-    }
-    app.probes.has_published.store(true, Ordering::Relaxed);
-    tracing::info!(
-        "local-member-id" = format!("{id:x}"),
-        "local-member-name" = config.name,
-        "client-urls" = client_urls.join(","),
-        "published local member to cluster through raft"
-    );
-}
-
-/// Returns the disk space of removed data to the system before clients are served, if there is at
-/// least as much as the flag says.
-///
-/// # Errors
-/// `Defragment`, with the reason.
-async fn defragment_at_start(config: &Config, reader: &Reader) -> Result<(), ServeError> {
-    let threshold = config.bootstrap_defrag_threshold_megabytes.saturating_mul(1024 * 1024);
-    if threshold == 0 {
-        return Ok(());
-    }
-    let sizes = reader.sizes();
-    let unused = u64::try_from(sizes.total.saturating_sub(sizes.in_use)).unwrap_or(0);
-    if unused < threshold {
-        tracing::info!(
-            "current-db-size-bytes" = sizes.total,
-            "current-db-size-in-use-bytes" = sizes.in_use_of_total(),
-            "bootstrap-defrag-threshold-bytes" = threshold,
-            "Skipping defragmentation"
-        );
-        return Ok(());
-    }
-    let reader = reader.clone();
-    let done = tokio::task::spawn_blocking(move || {
-        (StoreMaintenance::of(&reader).defragment(), reader.sizes())
-    })
-    .await;
-    let (result, after) = done.map_err(|_| ServeError::Defragment("the task died".to_owned()))?;
-    match result {
-        Ok(_) => tracing::info!(
-            "previous-db-size-bytes" = sizes.total,
-            "current-db-size-bytes" = after.total,
-            "finished defragmenting"
-        ),
-        Err(DefragmentError::Stopped(error)) => {
-            return Err(ServeError::Defragment(error.to_string()));
-        }
-        // The member can serve all the same.
-        Err(error) => tracing::warn!(%error, "defragmentation failed"),
-    }
-    Ok(())
 }

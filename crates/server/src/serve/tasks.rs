@@ -1,112 +1,176 @@
-//! Background tasks of a member. They end expired leases, compact history by the configured rule,
-//! set the cluster version, watch this member's disk and quota, and check the other members: whether
-//! they answer, whether they reach this one, and whether their data is the same. The tasks change the
-//! store only by proposing commands.
+//! Starts the long-running tasks of the features. `docs/internals/MECHANISMS.md` describes what they do.
+//!
+//! The tasks run on every member. Those that propose commands for the whole cluster act only while this
+//! member leads. All of them change the store only by proposing commands.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use futures::FutureExt;
 use kelson_config::Config;
 use tokio::task::JoinSet;
 
-use kelson_api::etcdserverpb::AlarmType;
-
-use crate::app::App;
-use crate::clients::TICK;
-use crate::lease::Lessor;
-use crate::migration::proxies;
-use crate::peers::{corruption, cpu, leadership, probe, version};
+use super::ServeError;
+use super::features::Features;
+use super::publish::publish;
+use crate::backups::BackupTasks;
+use crate::diagnostics::changes;
+use crate::migration::{Migration, etcd_hashes, proxies, rollback};
+use crate::peers::probe::{self, ReplyObserver};
+use crate::peers::probes::Probes;
+use crate::peers::{corruption, cpu, version};
+use crate::services::watch::WatchTasks;
 use crate::space::{compact, disk, reclaim};
 use crate::watch::peer_reads;
 
-/// The running tasks. Dropping it stops them.
+/// The two points during the start of a member at which tasks are started.
+pub(crate) enum Stage {
+    /// The member has opened its data and takes part in Raft.
+    Running(Option<BackupTasks>),
+    /// The member has caught up and published itself, and is about to serve clients.
+    Serving {
+        watch: WatchTasks,
+        /// Whether the member has published itself with an open rollback window.
+        has_open_window: bool,
+    },
+}
+
+/// The running tasks. Dropping this value aborts them.
+#[derive(Default)]
 pub(crate) struct Tasks {
-    lessor: Arc<Lessor>,
-    tasks: JoinSet<()>,
-}
-
-/// Which comparisons of the members' data run, and how often.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct CorruptionChecks {
-    /// `--corrupt-check-time`.
-    pub corrupt_check_time: Option<Duration>,
-    /// `--compact-hash-check-time`, with the feature gate CompactHashCheck.
-    pub compact_hash_check_time: Option<Duration>,
-}
-
-impl CorruptionChecks {
-    /// Reads the flags.
-    #[must_use]
-    pub(crate) fn new(config: &Config) -> Self {
-        let corrupt_check_time = config.corrupt_check_time;
-        let has_compact_hash_check = config.feature_gates.enabled("CompactHashCheck");
-        Self {
-            corrupt_check_time: (!corrupt_check_time.is_zero()).then_some(corrupt_check_time),
-            compact_hash_check_time: has_compact_hash_check
-                .then_some(config.compact_hash_check_time),
-        }
-    }
-}
-
-/// Starts all tasks, on every member. Tasks that propose commands for the whole cluster act only
-/// while this member leads.
-#[must_use]
-pub(crate) fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
-    let lessor = Arc::new(Lessor::new(app));
-    let mut tasks = JoinSet::new();
-    // Boxed, because tokio compiles its code for tasks once for each type of future.
-    tasks.spawn(Arc::clone(&lessor).run().boxed());
-    tasks.spawn_on(probe::run(app.clone()).boxed(), app.node.runtime());
-    tasks.spawn(proxies::run(app.clone()).boxed());
-    leadership::share_opinions(app);
-    tasks.spawn(corruption::compare_chains(app.clone()).boxed());
-    if let Some(every) = checks.corrupt_check_time {
-        tasks.spawn(corruption::compare_hashes(app.clone(), every).boxed());
-    }
-    if let Some(every) = checks.compact_hash_check_time {
-        tasks.spawn(corruption::compare_after_compactions(app.clone(), every).boxed());
-    }
-    tasks.spawn(
-        compact::run(app.node.clone(), app.reader.clone(), app.limits.auto_compaction).boxed(),
-    );
-    tasks.spawn(version::run(app.clone()).boxed());
-    tasks.spawn(Arc::clone(&app.authenticator).run().boxed());
-    tasks.spawn(cpu::run(app.node.clone()).boxed());
-    tasks.spawn(disk::run(app.clone()).boxed());
-    tasks.spawn(reclaim::run(app.clone()).boxed());
-    tasks.spawn(peer_reads::run(app.clone()).boxed());
-    tasks.spawn(tick_activity(app.clone()).boxed());
-    Tasks { lessor, tasks }
-}
-
-async fn tick_activity(app: App) {
-    let mut ticker = app.node.ticker(TICK);
-    loop {
-        let before = app.reader.revision();
-        app.activity.budget.needs_login.store(app.reader.is_auth_enabled(), Relaxed);
-        ticker.tick().await;
-        let stalls = &app.activity.stalls;
-        let alarms = app.reader.alarms();
-        stalls.compacted.store(app.reader.compacted(), Relaxed);
-        stalls
-            .is_out_of_space
-            .store(alarms.iter().any(|on| on.alarm() == AlarmType::Nospace), Relaxed);
-        app.activity
-            .tick(app.reader.sizes().in_use.unsigned_abs(), app.reader.revision() != before);
-    }
+    /// Tasks that continue during a shutdown, because open requests may need them.
+    running: JoinSet<()>,
+    /// Tasks that are aborted when a shutdown begins. An error from one of them stops the member.
+    serving: JoinSet<Result<(), ServeError>>,
 }
 
 impl Tasks {
-    /// The lessor, which the lease service needs.
-    #[must_use]
-    pub(crate) fn lessor(&self) -> Arc<Lessor> {
-        Arc::clone(&self.lessor)
+    /// Starts the tasks of a stage.
+    pub(crate) fn start(&mut self, stage: Stage, features: &Features, config: &Config) {
+        let Features { app, probes, space, migration, .. } = features;
+        let Self { running, serving } = self;
+        let gates = &config.feature_gates;
+        // The futures are boxed, because tokio compiles its code for tasks once for each type of future.
+        match stage {
+            Stage::Running(backups) => {
+                // etcd's API
+                running.spawn(Arc::clone(&features.lessor).run().boxed());
+                running.spawn(Arc::clone(&app.authenticator).run().boxed());
+                running.spawn(
+                    peer_reads::run(app.clone(), Arc::clone(&features.read_notices)).boxed(),
+                );
+
+                // Clients
+                running.spawn(
+                    Arc::clone(&app.activity).run(app.node.clone(), app.reader.clone()).boxed(),
+                );
+
+                // Peers
+                let probing = probe::run(app.clone(), Arc::clone(probes), reply_observer(features));
+                running.spawn_on(probing.boxed(), app.node.runtime());
+                running.spawn(version::run(app.clone(), Arc::clone(probes)).boxed());
+                running.spawn(cpu::run(app.node.clone()).boxed());
+                running.spawn(corruption::compare_chains(app.clone()).boxed());
+                if !config.corrupt_check_time.is_zero() {
+                    let every = config.corrupt_check_time;
+                    running.spawn(corruption::compare_hashes(app.clone(), every).boxed());
+                }
+                if gates.enabled("CompactHashCheck") {
+                    let every = config.compact_hash_check_time;
+                    running
+                        .spawn(corruption::compare_after_compactions(app.clone(), every).boxed());
+                }
+
+                // Space
+                let mode = app.limits.auto_compaction;
+                running.spawn(compact::run(app.node.clone(), app.reader.clone(), mode).boxed());
+                running.spawn(disk::run(app.clone(), Arc::clone(space)).boxed());
+                running.spawn(reclaim::run(app.clone(), Arc::clone(space)).boxed());
+
+                // Migration
+                running.spawn(proxies::run(Arc::clone(migration), Arc::clone(probes)).boxed());
+
+                // Backups
+                if let Some(backups) = backups {
+                    running.spawn(backups.schedule);
+                    running.spawn(backups.stand_by);
+                    running.spawn(backups.sharing);
+                    if let Some(changes) = backups.changes {
+                        running.spawn(changes.timeline);
+                        running.spawn(changes.saving);
+                    }
+                }
+
+                // Diagnostics
+                running.spawn(Arc::clone(&features.reporter).run().boxed());
+                if let Some(events) = &features.events {
+                    running.spawn(events.clone().run().boxed());
+                }
+            }
+            Stage::Serving { watch, has_open_window } => {
+                // etcd's API
+                running.spawn(watch.hub);
+                running.spawn(watch.stats);
+
+                // Migration
+                if has_open_window {
+                    let ending = publish_after_window(
+                        Arc::clone(migration),
+                        Arc::clone(probes),
+                        config.clone(),
+                    );
+                    serving.spawn(ending.map(Ok).boxed());
+                }
+                if gates.enabled("CompareWithEtcd") {
+                    let comparing = etcd_hashes::until_different(Arc::clone(migration));
+                    serving.spawn(comparing.map(|difference| Err(difference.into())).boxed());
+                }
+
+                // Diagnostics
+                serving.spawn(changes::run(Arc::clone(migration)).map(Ok).boxed());
+            }
+        }
     }
 
-    /// Stops all tasks and waits until they have ended.
-    pub(crate) async fn stop(mut self) {
-        self.tasks.shutdown().await;
+    /// Waits until a task finds that this member must not serve clients.
+    ///
+    /// # Cancel safety
+    /// Dropping the future has no effect on the tasks.
+    pub(super) async fn failure(&mut self) -> ServeError {
+        while let Some(ended) = self.serving.join_next().await {
+            match ended {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => return error,
+                // A member must not serve without these tasks, so their panic ends the process.
+                Err(error) => std::panic::resume_unwind(error.into_panic()),
+            }
+        }
+        std::future::pending().await
     }
+
+    /// Aborts the tasks that must not run during a shutdown.
+    pub(super) fn begin_shutdown(&mut self) {
+        self.serving.abort_all();
+    }
+
+    /// Aborts all tasks, and waits until they have ended.
+    pub(crate) async fn stop(mut self) {
+        self.serving.shutdown().await;
+        self.running.shutdown().await;
+    }
+}
+
+/// Passes each probe reply to the features that have headers in it.
+fn reply_observer(features: &Features) -> ReplyObserver {
+    let backups = Arc::clone(&features.backup_state);
+    let migration = Arc::clone(&features.migration);
+    Arc::new(move |member, reply| {
+        backups.observe_reply(reply.metadata());
+        migration.observe_reply(member, reply);
+    })
+}
+
+/// Waits for the end of the rollback window, and then publishes that this member runs Kelson for good.
+async fn publish_after_window(migration: Arc<Migration>, probes: Arc<Probes>, config: Config) {
+    rollback::until_ended(&migration).await;
+    publish(&migration.app, &probes, &config).await;
 }

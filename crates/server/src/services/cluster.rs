@@ -3,6 +3,7 @@
 //! cost the quorum, in etcd's order. Ids, duplicates and whether a learner has caught up are
 //! checked again when the change is made.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kelson_api::Error;
@@ -21,6 +22,7 @@ use super::commands::change_members;
 use super::peer_urls;
 use crate::app::App;
 use crate::peers::probe;
+use crate::peers::probes::Probes;
 
 /// How long a member must have been connected to count for a change. Source: etcd's
 /// `HealthInterval`. A probe may notice a connection later than etcd, which knows of it at once, so
@@ -30,23 +32,24 @@ const STEADY: Duration = Duration::from_secs(5).saturating_sub(probe::RETRY);
 /// Lists and changes members.
 pub(crate) struct ClusterService {
     app: App,
+    probes: Arc<Probes>,
     admission: Admission,
 }
 
 impl ClusterService {
-    pub(crate) fn new(app: &App) -> Self {
-        Self { app: app.clone(), admission: Admission::new(app) }
+    pub(crate) fn new(app: &App, probes: Arc<Probes>) -> Self {
+        Self { app: app.clone(), probes, admission: Admission::new(app) }
     }
 
     /// The members, with their connections to this one.
     fn cluster_view(&self) -> ClusterView {
         let own = self.app.node.status().member_id;
         let now = Instant::now();
-        let active_since = |id| self.app.probes.active_since(id);
+        let active_since = |id| self.probes.active_since(id);
         let connection = |member: &Member| match active_since(member.id) {
             _ if member.id == own => ConnectionState::Steady,
             // A running member may not have been reached yet. One that never ran is certainly down.
-            None if is_started(member) && self.app.probes.is_unknown(member.id, now) => {
+            None if is_started(member) && self.probes.is_unknown(member.id, now) => {
                 ConnectionState::Fresh
             }
             None => ConnectionState::Down,

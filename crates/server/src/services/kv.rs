@@ -25,21 +25,22 @@ use crate::clients::budget::CHUNK;
 use crate::clients::call::{Audited, Call};
 use crate::net::direct::{ChunkEncoder, DirectReply};
 use crate::space::quota::{self, Quota};
-use crate::watch::read_notices::is_further_page;
+use crate::watch::read_notices::{ReadNotices, is_further_page};
 
 /// Serves keys and values.
 pub(super) struct KvService {
     app: App,
     admission: Admission,
     quota: Arc<Quota>,
+    read_notices: Arc<ReadNotices>,
     blocking: BlockingPool,
 }
 
 impl KvService {
-    pub(super) fn new(app: &App, quota: Arc<Quota>) -> Self {
+    pub(super) fn new(app: &App, quota: Arc<Quota>, read_notices: Arc<ReadNotices>) -> Self {
         let admission = Admission::new(app);
         let blocking = BlockingPool::new();
-        Self { app: app.clone(), admission, quota, blocking }
+        Self { app: app.clone(), admission, quota, read_notices, blocking }
     }
 
     /// Waits until this member has applied everything that was acknowledged before, unless the
@@ -111,7 +112,7 @@ impl KvService {
         // A client that finds its one key wants that key. Other members need not hear of all those reads.
         let key = (is_list || response.count == 0).then_some(&key[..]);
         if !is_further_page {
-            self.app.activity.read_notices.note(&caller.call, key, revision);
+            self.read_notices.note(&caller.call, key, revision);
         }
         response.header = self.app.header(revision);
         Ok(response)
@@ -179,7 +180,7 @@ impl KvService {
             .await?;
             self.note_slow_read(&caller.call, "Txn", Some(&answer.0));
             permit.recheck()?;
-            self.app.activity.read_notices.note(&caller.call, None, answer.1);
+            self.read_notices.note(&caller.call, None, answer.1);
             answer
         } else {
             let expected = sizes::expected_of_txn(&self.app.reader, &request, false);
@@ -247,7 +248,7 @@ impl Kv for KvService {
         let conditions = range_stream::StreamConditions { leader_watch, permit, call: caller.call };
         let chunks = range_stream::start(&self.app, &self.blocking, request, conditions).await?;
         if let Some((key, call)) = noted {
-            self.app.activity.read_notices.note(&call, Some(&key), self.app.reader.revision());
+            self.read_notices.note(&call, Some(&key), self.app.reader.revision());
         }
         Ok(Response::new(chunks))
     }

@@ -46,13 +46,24 @@ use tonic::service::Routes;
 use crate::app::App;
 use crate::lease::Lessor;
 use crate::net::direct::DirectService;
+use crate::peers::probes::Probes;
 use crate::space::quota::Quota;
+use crate::watch::read_notices::ReadNotices;
+
+/// What the services need from other modules, besides the [`App`].
+pub(crate) struct ServiceParts {
+    pub(crate) lessor: Arc<Lessor>,
+    pub(crate) quota: Quota,
+    pub(crate) probes: Arc<Probes>,
+    pub(crate) read_notices: Arc<ReadNotices>,
+    pub(crate) watch: watch::WatchServer,
+}
 
 /// Creates all services, in one router that answers with grpc-go's error texts, and the direct way
-/// to the most frequent methods. Call it once per process, inside the runtime: the watch service
-/// starts its hub.
+/// to the most frequent methods. Call it once per process.
 #[must_use]
-pub(crate) fn for_clients(app: &App, lessor: Arc<Lessor>) -> (Routes, Arc<dyn DirectService>) {
+pub(crate) fn for_clients(app: &App, parts: ServiceParts) -> (Routes, Arc<dyn DirectService>) {
+    let ServiceParts { lessor, quota, probes, read_notices, watch } = parts;
     let bytes_max = app.limits.max_decoding_bytes();
     // Each service has a type of its own, so that this cannot be a function.
     macro_rules! limited {
@@ -62,15 +73,14 @@ pub(crate) fn for_clients(app: &App, lessor: Arc<Lessor>) -> (Routes, Arc<dyn Di
                 .accept_compressed(CompressionEncoding::Gzip)
         };
     }
-    let quota = Arc::new(Quota::new(app));
-    let kv = Arc::new(kv::KvService::new(app, Arc::clone(&quota)));
-    let watch = watch::server(app);
+    let quota = Arc::new(quota);
+    let kv = Arc::new(kv::KvService::new(app, Arc::clone(&quota), read_notices));
     let lease = Arc::new(lease::LeaseService::new(app, lessor, quota));
     let routes = Routes::default()
         .add_service(limited!(KvServer::from_arc(Arc::clone(&kv))))
         .add_service(watch.clone())
         .add_service(limited!(LeaseServer::from_arc(Arc::clone(&lease))))
-        .add_service(limited!(ClusterServer::new(cluster::ClusterService::new(app))))
+        .add_service(limited!(ClusterServer::new(cluster::ClusterService::new(app, probes))))
         .add_service(limited!(MaintenanceServer::new(maintenance::MaintenanceService::new(app))))
         .add_service(limited!(AuthServer::new(auth::AuthService::new(app))))
         .add_service(limited!(HealthServer::new(health::HealthService::new(app))));

@@ -28,6 +28,7 @@ use crate::app::App;
 use crate::clients::budget::Use;
 use crate::metrics::Metrics;
 use crate::net::direct::{MessagePart, into_body};
+use crate::watch::read_notices::ReadNotices;
 use crate::watch::{
     EndSignal, Hub, HubHandle, MemberSource, RangeAuthorizer, StreamOptions, Tuning, WatchCodec,
     WatchReply, WatchStats, WatchStream,
@@ -39,23 +40,26 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 /// What tonic gets to encode: nothing. Its encoder would copy each response whole, and keep the buffer.
 type NoReplies = futures::stream::Empty<Result<WatchReply, Status>>;
 
-/// Creates the Watch service for the member of `app`. Call it once per process, inside the runtime:
-/// it starts the hub, which runs until the server stops.
+/// The tasks of the Watch service. Both end when the server stops.
+pub(crate) struct WatchTasks {
+    /// Routes events to the streams.
+    pub(crate) hub: BoxFuture<'static, ()>,
+    /// Copies the hub's statistics into the metrics.
+    pub(crate) stats: BoxFuture<'static, ()>,
+}
+
+/// Creates the Watch service for the member of `app`. Call it once per process. The service
+/// delivers events only while the returned tasks run.
 #[must_use]
-pub(crate) fn server(app: &App) -> WatchServer {
+pub(crate) fn server(app: &App, read_notices: &ReadNotices) -> (WatchServer, WatchTasks) {
     let member = MemberSource { node: app.node.clone(), reader: app.reader.clone() };
     let (hub, handle) = Hub::new(member.clone(), Tuning::default());
-    let hub = hub.counting_in(&app.activity.budget).following(&app.activity.read_notices);
-    tokio::spawn(run_hub(hub, app.stopping.clone()).boxed());
-    tokio::spawn(
-        export_stats(
-            handle.stats().clone(),
-            app.metrics.clone(),
-            app.node.ticker(METRICS_INTERVAL),
-            app.stopping.clone(),
-        )
-        .boxed(),
-    );
+    let hub = hub.counting_in(&app.activity.budget).following(read_notices);
+    let ticker = app.node.ticker(METRICS_INTERVAL);
+    let stats =
+        export_stats(handle.stats().clone(), app.metrics.clone(), ticker, app.stopping.clone());
+    let tasks =
+        WatchTasks { hub: run_hub(hub, app.stopping.clone()).boxed(), stats: stats.boxed() };
     let options = StreamOptions {
         fragment_bytes: app.limits.max_decoding_bytes(),
         progress_interval: app.limits.progress_notify_interval,
@@ -68,7 +72,8 @@ pub(crate) fn server(app: &App) -> WatchServer {
         metrics: Arc::clone(&app.metrics),
         stopping: app.stopping.clone(),
     };
-    WatchServer { service: Arc::new(service), max_decoding_bytes: app.limits.max_decoding_bytes() }
+    let max_decoding_bytes = app.limits.max_decoding_bytes();
+    (WatchServer { service: Arc::new(service), max_decoding_bytes }, tasks)
 }
 
 /// Runs the hub until the server stops. Dropping the hub then releases the member.

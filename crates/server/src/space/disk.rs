@@ -2,13 +2,14 @@
 //! those with room are no majority, it keeps the NOSPACE alarm up: writes through members with larger disks
 //! must not take the reserves that deletions and compactions need.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_storage::DiskSpace;
 
-use super::quota;
+use super::{AlarmCauses, SpaceState, quota};
 use crate::app::App;
 
 /// Most and least time between two checks.
@@ -24,8 +25,8 @@ const BURST_TIME: Duration = Duration::from_millis(2500);
 pub(super) const ROOM_AGAIN: u64 = 6 << 20;
 
 /// Checks the disks until the future is dropped.
-pub(crate) async fn run(app: App) {
-    let causes = &app.alarm_causes;
+pub(crate) async fn run(app: App, state: Arc<SpaceState>) {
+    let causes = &state.alarm_causes;
     let mut was_short = false;
     let mut asked: Option<Instant> = None;
     let mut lacking_since = None;
@@ -53,13 +54,13 @@ pub(crate) async fn run(app: App) {
                     if is_alarmed || since.elapsed() >= BURST_TIME || is_reserve_at_risk(&app) =>
                 {
                     if status.leader.is_some()
-                        && let Err(error) = quota::raise_for_disks(&app).await
+                        && let Err(error) = quota::raise_for_disks(&app, causes).await
                     {
                         tracing::warn!(%error, "the NOSPACE alarm could not be raised");
                     }
                 }
                 Some(_) => {}
-                None => end_alarm(&app).await,
+                None => end_alarm(&app, causes).await,
             }
         } else {
             lacking_since = None;
@@ -103,8 +104,7 @@ fn log_disk_state(app: &App, is_short: bool) {
 }
 
 /// Ends the alarm if this member has raised it for the disks alone. `reclaim` ends the others.
-async fn end_alarm(app: &App) {
-    let causes = &app.alarm_causes;
+async fn end_alarm(app: &App, causes: &AlarmCauses) {
     causes.disks.store(false, Ordering::Relaxed);
     if !causes.only_disks.swap(false, Ordering::Relaxed) || causes.quota.load(Ordering::Relaxed) {
         return;

@@ -2,6 +2,7 @@
 //! memory and disk free, and raises the NOSPACE alarm if it does not. The alarm is a command in the log;
 //! whether it refuses a write is decided when the write is applied.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,7 @@ use kelson_raft::ProposeError;
 use kelson_storage::put_memory;
 use parking_lot::Mutex;
 
+use super::{AlarmCauses, SpaceState};
 use crate::app::App;
 
 /// What a key costs in addition to its own bytes and its value. Unit: bytes.
@@ -101,6 +103,7 @@ enum Lack {
 /// The quota of this member.
 pub(crate) struct Quota {
     app: App,
+    state: Arc<SpaceState>,
     /// The cost of the admitted writes that have not ended.
     pending_bytes: AtomicI64,
     pending_memory: AtomicI64,
@@ -124,9 +127,10 @@ impl Drop for Admitted<'_> {
 impl Quota {
     /// Creates the quota from the limits of `app`. All services share it.
     #[must_use]
-    pub(crate) fn new(app: &App) -> Self {
+    pub(crate) fn new(app: &App, state: Arc<SpaceState>) -> Self {
         Self {
             app: app.clone(),
+            state,
             pending_bytes: 0.into(),
             pending_memory: 0.into(),
             credit: Mutex::new((0, Instant::now())),
@@ -198,9 +202,9 @@ impl Quota {
             tokio::time::sleep(WAIT_STEP).await;
         };
         if lack == Lack::Disks {
-            raise_for_disks(app).await?;
+            raise_for_disks(app, &self.state.alarm_causes).await?;
         } else {
-            app.alarm_causes.quota.store(true, Ordering::Relaxed);
+            self.state.alarm_causes.quota.store(true, Ordering::Relaxed);
             raise(app).await?;
         }
         Err(Error::NoSpace)
@@ -212,7 +216,7 @@ impl Quota {
         let wanted = self.pending_bytes.load(Ordering::Relaxed) + cost.bytes;
         let mut room = self.app.node.disk_room();
         if room / DISK_COPIES < wanted.unsigned_abs() {
-            room = room.max(self.app.alarm_causes.survey.ask(&self.app.node).await.quorum);
+            room = room.max(self.state.alarm_causes.survey.ask(&self.app.node).await.quorum);
         }
         (room / DISK_COPIES).cast_signed()
     }
@@ -224,13 +228,12 @@ fn quota_room(limit: i64, size: i64) -> i64 {
 }
 
 /// Whether any member's NOSPACE alarm is active.
-pub(crate) fn has_alarm(app: &App) -> bool {
+pub(super) fn has_alarm(app: &App) -> bool {
     app.reader.alarms().iter().any(|on| on.alarm() == AlarmType::Nospace)
 }
 
 /// Raises this member's NOSPACE alarm because of full disks. `disk` ends it.
-pub(crate) async fn raise_for_disks(app: &App) -> Result<(), ProposeError> {
-    let causes = &app.alarm_causes;
+pub(super) async fn raise_for_disks(app: &App, causes: &AlarmCauses) -> Result<(), ProposeError> {
     causes.disks.store(true, Ordering::Relaxed);
     // Before the proposal, whose entry may be applied although its caller is gone.
     causes.only_disks.fetch_or(!is_raised(app), Ordering::Relaxed);
@@ -238,14 +241,14 @@ pub(crate) async fn raise_for_disks(app: &App) -> Result<(), ProposeError> {
 }
 
 /// Whether this member's NOSPACE alarm is active.
-pub(crate) fn is_raised(app: &App) -> bool {
+pub(super) fn is_raised(app: &App) -> bool {
     let member_id = app.node.status().member_id;
     let alarm = AlarmType::Nospace as i32;
     app.reader.alarms().iter().any(|on| on.member_id == member_id && on.alarm == alarm)
 }
 
 /// Raises this member's NOSPACE alarm, unless it is active.
-pub(crate) async fn raise(app: &App) -> Result<(), ProposeError> {
+pub(super) async fn raise(app: &App) -> Result<(), ProposeError> {
     if is_raised(app) {
         return Ok(());
     }
@@ -262,7 +265,7 @@ pub(crate) async fn raise(app: &App) -> Result<(), ProposeError> {
 }
 
 /// Raises or clears this member's NOSPACE alarm.
-pub(crate) async fn set(app: &App, action: AlarmAction) -> Result<(), ProposeError> {
+pub(super) async fn set(app: &App, action: AlarmAction) -> Result<(), ProposeError> {
     let member_id = app.node.status().member_id;
     let alarm = AlarmType::Nospace as i32;
     set_alarm(app, AlarmMember { member_id, alarm }, action).await
@@ -270,7 +273,7 @@ pub(crate) async fn set(app: &App, action: AlarmAction) -> Result<(), ProposeErr
 
 /// Clears the NOSPACE alarms of members that a restore or a removal has left behind. If the cause
 /// remains, a member raises its own. Alarms that an operator has raised for other ids stay, as in etcd.
-pub(crate) async fn clear_orphans(app: &App) {
+pub(super) async fn clear_orphans(app: &App) {
     for alarm in app.reader.alarms() {
         let is_unknown = alarm.member_id != 0
             && app.reader.members().iter().all(|row| row.id != alarm.member_id);
@@ -286,7 +289,7 @@ pub(crate) async fn clear_orphans(app: &App) {
 }
 
 /// Raises or clears an alarm.
-pub(crate) async fn set_alarm(
+pub(super) async fn set_alarm(
     app: &App,
     AlarmMember { member_id, alarm }: AlarmMember,
     action: AlarmAction,

@@ -3,6 +3,7 @@
 //! member once there is room again, unless a client has raised it. The leader also ends the alarms
 //! of removed members, which nobody else would.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -12,8 +13,8 @@ use kelson_api::peer::side_client::SideClient;
 use kelson_storage::{DefragmentError, Reader, StoreMaintenance};
 use tokio::time::MissedTickBehavior;
 
-use super::quota;
-use crate::app::{App, Probes};
+use super::{DEFRAGMENTING, SpaceState, quota};
+use crate::app::App;
 
 /// Time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,14 +39,14 @@ const REST: u32 = 3;
 const MORE_ROOM: u64 = 1 << 20;
 
 /// Checks the store until the future is dropped.
-pub(crate) async fn run(app: App) {
+pub(crate) async fn run(app: App, state: Arc<SpaceState>) {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut space = Space::new(app.limits.quota_backend_bytes);
     loop {
         tick.tick().await;
         end_alarms_of_removed_members(&app).await;
-        let causes = &app.alarm_causes;
+        let causes = &state.alarm_causes;
         // Read before the alarm, because the start sets it after it has seen the alarm.
         let is_from_before = causes.earlier_start.load(Ordering::Acquire);
         let is_raised = quota::is_raised(&app);
@@ -68,11 +69,11 @@ pub(crate) async fn run(app: App) {
         let relieves =
             is_pressed && space.should_relieve(sizes.in_use, quota::has_alarm(&app), chance);
         if space.should_rewrite(sizes.total, sizes.in_use, is_raised, chance) || relieves {
-            wait_for_others(&app).await;
+            wait_for_others(&app, &state).await;
             let maintenance = StoreMaintenance::of(&app.reader);
             let start = Instant::now();
             let rewritten = tokio::task::spawn_blocking(move || maintenance.defragment()).await;
-            app.probes.is_defragmenting.store(false, Ordering::SeqCst);
+            state.is_defragmenting.store(false, Ordering::SeqCst);
             space.rest_after(start.elapsed());
             let had_no_room = matches!(rewritten, Ok(Err(DefragmentError::NoRoom { .. })));
             space.too_little = had_no_room.then(|| Chance::of(&app.reader).free_bytes);
@@ -104,7 +105,7 @@ pub(crate) async fn run(app: App) {
 
 /// Waits until no other member defragments by itself, unless writes are refused anyway. Each member raises
 /// its flag before it asks, so at least one of two sees the other.
-async fn wait_for_others(app: &App) {
+async fn wait_for_others(app: &App, state: &SpaceState) {
     let is_busy = |id| async move {
         let mut client = SideClient::new(app.node.peer_channel(id));
         let reply = tokio::time::timeout(
@@ -112,17 +113,17 @@ async fn wait_for_others(app: &App) {
             client.chain(ChainRequest::default()),
         )
         .await;
-        matches!(reply, Ok(Ok(reply)) if reply.metadata().contains_key(Probes::DEFRAGMENTING))
+        matches!(reply, Ok(Ok(reply)) if reply.metadata().contains_key(DEFRAGMENTING))
     };
     loop {
-        app.probes.is_defragmenting.store(true, Ordering::SeqCst);
+        state.is_defragmenting.store(true, Ordering::SeqCst);
         let mut others = Vec::from_iter(app.reader.members().iter().map(|member| member.id));
         others.retain(|id| *id != app.node.status().member_id);
         let asked = Vec::from_iter(others.into_iter().map(is_busy));
         if quota::is_raised(app) || !futures::future::join_all(asked).await.contains(&true) {
             return;
         }
-        app.probes.is_defragmenting.store(false, Ordering::SeqCst);
+        state.is_defragmenting.store(false, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(500 + getrandom::u64().unwrap_or(0) % 1000)).await;
     }
 }

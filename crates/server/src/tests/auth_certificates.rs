@@ -30,9 +30,8 @@ use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::{ConnectionRules, Listener};
 use crate::net::plain_http::ListenerKind;
 use crate::net::shutdown::Shutdown;
-use crate::serve::tasks as background;
-use crate::serve::tasks::CorruptionChecks;
-use crate::services;
+use crate::serve::features::Features;
+use crate::serve::tasks::{Stage, Tasks};
 
 /// A member with a TLS listener.
 struct Member {
@@ -40,7 +39,7 @@ struct Member {
     ca: String,
     address: std::net::SocketAddr,
     shutdown: Shutdown,
-    _housekeeping: background::Tasks,
+    _housekeeping: Tasks,
     _stop: tokio::sync::watch::Sender<bool>,
     _dir: tempfile::TempDir,
 }
@@ -84,13 +83,14 @@ impl Member {
             limits: Arc::new(config.limits()),
             metrics: Arc::clone(&metrics),
             stopping,
-            probes: Arc::default(),
             traffic: Default::default(),
             activity: Arc::default(),
-            alarm_causes: Default::default(),
         };
-        let housekeeping = background::start(&app, &CorruptionChecks::default());
-        let services = services::for_clients(&app, housekeeping.lessor());
+        let (features, backup_tasks) = Features::new(app.clone(), &config, None);
+        let mut housekeeping = Tasks::default();
+        housekeeping.start(Stage::Running(backup_tasks), &features, &config);
+        let (services, watch) = features.client_services();
+        housekeeping.start(Stage::Serving { watch, has_open_window: false }, &features, &config);
         let shutdown = Shutdown::default();
         let slow = std::time::Duration::from_secs(60);
         let grpc = GrpcService::new(services, Arc::clone(&metrics), shutdown.clone(), slow);

@@ -17,6 +17,7 @@ use kelson_api::etcdserverpb::response_op::Response as Answer;
 use kelson_api::etcdserverpb::*;
 use kelson_api::health::HealthCheckRequest;
 use kelson_api::health::health_client::HealthClient;
+use kelson_config::Config;
 use kelson_config::limits::Limits;
 use kelson_raft::{Node, NodeConfig};
 use sha2::{Digest, Sha256};
@@ -28,9 +29,8 @@ use crate::app::App;
 use crate::auth::authenticator::Authenticator;
 use crate::metrics::Metrics;
 use crate::metrics::peers::TrafficByUrl;
-use crate::serve::tasks as background;
-use crate::serve::tasks::CorruptionChecks;
-use crate::services;
+use crate::serve::features::Features;
+use crate::serve::tasks::{Stage, Tasks};
 
 /// Time limit for anything a test waits for.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -42,7 +42,7 @@ struct Member {
     stop: watch::Sender<bool>,
     end: Option<oneshot::Sender<()>>,
     server: tokio::task::JoinHandle<()>,
-    housekeeping: background::Tasks,
+    housekeeping: Tasks,
     data: tempfile::TempDir,
 }
 
@@ -64,13 +64,15 @@ impl Member {
             limits: Arc::new(limits),
             metrics: Arc::new(Metrics::new(false)),
             stopping,
-            probes: Arc::default(),
             traffic: TrafficByUrl::default(),
             activity: Arc::default(),
-            alarm_causes: Arc::default(),
         };
-        let housekeeping = background::start(&app, &CorruptionChecks::default());
-        let (routes, _) = services::for_clients(&app, housekeeping.lessor());
+        let config = Config { data_dir: data.path().display().to_string(), ..Config::default() };
+        let (features, backup_tasks) = Features::new(app, &config, None);
+        let mut housekeeping = Tasks::default();
+        housekeeping.start(Stage::Running(backup_tasks), &features, &config);
+        let ((routes, _), watch) = features.client_services();
+        housekeeping.start(Stage::Serving { watch, has_open_window: false }, &features, &config);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
         let (end, ended) = oneshot::channel::<()>();

@@ -24,6 +24,7 @@ use crate::auth::authenticator::Authenticator;
 use crate::metrics::Metrics;
 use crate::metrics::peers::TrafficByUrl;
 use crate::services::watch::{WatchServer, server};
+use crate::watch::read_notices::ReadNotices;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
@@ -59,14 +60,14 @@ impl Member {
             limits: Arc::new(limits),
             metrics,
             stopping,
-            probes: Arc::default(),
             traffic: TrafficByUrl::default(),
             activity: Arc::default(),
-            alarm_causes: Default::default(),
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");
-        let server = server(&app);
+        let (server, tasks) = server(&app, &ReadNotices::default());
+        tokio::spawn(tasks.hub);
+        tokio::spawn(tasks.stats);
         let routes = tonic::transport::Server::builder().add_service(server.clone());
         tokio::spawn(routes.serve_with_incoming(TcpListenerStream::new(listener)));
         let endpoint = Channel::from_shared(format!("http://{address}")).expect("an address");

@@ -2,6 +2,7 @@
 //! after reads.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -13,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tonic::{Request, Response, Status};
 
-use super::read_notices::READS_MAX;
+use super::read_notices::{READS_MAX, ReadNotices};
 use crate::app::App;
 
 /// Reads that follow another within this time are collected.
@@ -27,8 +28,8 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 /// Copies the reads into one queue for each other member, so that a silent one delays nobody else. Runs
 /// until the future is dropped.
-pub(crate) async fn run(app: App) {
-    let Some(mut noted) = app.activity.read_notices.for_peers() else { return };
+pub(crate) async fn run(app: App, notices: Arc<ReadNotices>) {
+    let Some(mut noted) = notices.for_peers() else { return };
     let own = app.node.status().member_id;
     let mut queues = BTreeMap::new();
     let mut tasks = JoinSet::new();
@@ -78,11 +79,14 @@ async fn tell(node: Node, member: u64, mut queue: mpsc::Receiver<KeyRead>) {
 }
 
 /// Serves the other members.
-pub(crate) struct WatchesService(App);
+pub(crate) struct WatchesService {
+    node: Node,
+    notices: Arc<ReadNotices>,
+}
 
 /// Creates the service for the peer listeners.
-pub(crate) fn server(app: &App) -> WatchesServer<WatchesService> {
-    WatchesServer::new(WatchesService(app.clone()))
+pub(crate) fn server(node: Node, notices: Arc<ReadNotices>) -> WatchesServer<WatchesService> {
+    WatchesServer::new(WatchesService { node, notices })
 }
 
 #[tonic::async_trait]
@@ -91,8 +95,8 @@ impl Watches for WatchesService {
         &self,
         request: Request<NoteReadsRequest>,
     ) -> Result<Response<NoteReadsReply>, Status> {
-        self.0.node.check_peer(request.metadata())?;
-        let has_listeners = self.0.activity.read_notices.note_of_peer(&request.get_ref().reads);
+        self.node.check_peer(request.metadata())?;
+        let has_listeners = self.notices.note_of_peer(&request.get_ref().reads);
         Ok(Response::new(NoteReadsReply { has_listeners }))
     }
 }

@@ -217,6 +217,21 @@ fn is_local<B>(request: &Request<B>) -> bool {
     request.extensions().get::<Arc<Remote>>().is_some_and(|remote| remote.is_local())
 }
 
+/// Logs where operators find the status page and the diagnostic commands.
+pub(crate) fn log_status_page(config: &Config) {
+    let clients = config.listen_client_urls.iter().filter(|_| config.status_on_client_urls);
+    let urls = config.listen_metrics_urls.iter().chain(clients);
+    let pages: Vec<_> = urls.map(|url| format!("{url}/status")).collect();
+    let tools = "`kelson top`, `kelson doctor` and `kelson events` show the cluster";
+    match config.status_page {
+        true if pages.is_empty() => {
+            tracing::info!("--listen-metrics-urls gives a status page; {tools}")
+        }
+        true => tracing::info!(urls = pages.join(","), "serving the status page; {tools}, too"),
+        false => tracing::info!("{tools}"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
