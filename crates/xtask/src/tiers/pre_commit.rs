@@ -21,17 +21,20 @@ fn checks() -> [Step<'static>; 5] {
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let run = |steps: &[Step]| steps::run(steps, |has_passed, _| has_passed);
-    let build: Step = ("build", &build);
     if args.is_empty() {
         // A build leaves CPUs idle while one crate waits for another.
         return std::thread::scope(|threads| {
-            let checked = threads.spawn(move || run(&checks()));
-            let built = run(&[build]);
-            checked.join().map_err(|_| "a check has panicked")?.and(built)?;
+            let built = threads.spawn(move || run(&[("build", &build)]));
+            let checked = run(&checks());
+            if !built.is_finished() {
+                // Otherwise, cargo's output would appear below the heading of the last check.
+                println!("\n== build (still running)");
+            }
+            checked.and(built.join().map_err(|_| "the build has panicked")?)?;
             run(&[("tests", &|| tests(&[]))])
         });
     }
-    let checks = [&checks()[..], &[build]].concat();
+    let checks = [&checks()[..], &[("build", &build)]].concat();
     let is_step = |word: &String| word == "tests" || checks.iter().any(|(name, _)| name == word);
     let (mut names, patterns): (Vec<_>, Vec<_>) = args.iter().cloned().partition(is_step);
     if !patterns.is_empty() {
