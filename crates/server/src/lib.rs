@@ -1,7 +1,8 @@
 //! The server around one member: flags, TLS, listeners, etcd's services, watches, background tasks
 //! and metrics. The raft crate replicates the log, and the storage crate applies its entries and
-//! writes to disk. The binary is in the package `kelson`, crates/cli. Crates depend on each other
-//! in one direction: cli -> server -> raft -> storage -> api.
+//! writes to disk. The member crate starts a member from its files, and the migration crate lets it share
+//! a cluster with etcd. The binary is in the package `kelson`, crates/cli. Crates depend on each other
+//! in one direction: cli -> server -> member -> migration -> raft -> storage -> api.
 //!
 //! Each module uses only those above it in this list:
 //!
