@@ -1,6 +1,6 @@
 //! `cargo xtask guarantees`: generates docs/GUARANTEES.md from jepsen/claims.md (the promises and
-//! their tests). All tests and mutants that are named there or in docs/internals/TRANSITIONS.md must
-//! exist. `--check` fails if the document is out of date. No tests are run.
+//! their tests). All tests and mutants that are named there, or in TRANSITIONS.md or MECHANISMS.md in
+//! docs/internals, must exist. `--check` fails if the document is out of date. No tests are run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -13,6 +13,7 @@ const CLAIMS: &str = "jepsen/claims.md";
 pub(crate) const MUTANTS: &str = "jepsen/mutants/README.md";
 const DOCUMENT: &str = "docs/GUARANTEES.md";
 const TRANSITIONS: &str = "docs/internals/TRANSITIONS.md";
+const MECHANISMS: &str = "docs/internals/MECHANISMS.md";
 const WALK: &str = "tests/sim/src/cluster/walk/table.rs";
 
 /// One promise, with its tests and the mutants that they must detect.
@@ -31,6 +32,10 @@ pub(crate) fn run(is_check: bool) -> Result<(), String> {
         return Err(format!("{CLAIMS}:\n  {}", missing.join("\n  ")));
     }
     proven(TRANSITIONS, &read(TRANSITIONS)?)?;
+    // Unlike a transition, a mechanism may name no test.
+    let mechanisms = read(MECHANISMS)?;
+    let names_test = |row: &&str| row.rsplit(" | ").next().is_some_and(|proof| proof.contains('`'));
+    proven(MECHANISMS, &Vec::from_iter(mechanisms.lines().filter(names_test)).join("\n"))?;
     let text = document(&claims);
     if !is_check {
         std::fs::write(root().join(DOCUMENT), text)
