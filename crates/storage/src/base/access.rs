@@ -1,4 +1,4 @@
-//! Whether the files of a member are opened for reading only.
+//! The mode in which the files of a member are opened: read-only or read-write.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -17,12 +17,13 @@ impl Access {
     /// Opens an existing file.
     ///
     /// # Errors
-    /// Those of the system.
+    /// Returns the operating system's error if the file cannot be opened.
     pub fn open(self, path: &Path) -> io::Result<File> {
         OpenOptions::new().read(true).write(self == Self::Write).open(path)
     }
 
-    /// The lock that keeps writers out. NFS grants an exclusive lock only on a file that is open for writing.
+    /// Returns the `flock` operation that excludes writers in this mode. Readers take a shared
+    /// lock, because NFS grants an exclusive lock only on a file that is open for writing.
     #[must_use]
     pub fn lock(self) -> rustix::fs::FlockOperation {
         match self {

@@ -1,5 +1,6 @@
-//! Where a value is in a value file. With that, any thread reads it from the page cache, so the heap needs
-//! no copy of it. An address is only a shortcut: if it fails, the persister reads the row.
+//! The address of a value in a value file. Given an address, any thread can read the value from the
+//! page cache, so the heap needs no copy of the value. Reading by address is only a fast path: if
+//! it fails, the caller falls back to reading the row through the persister.
 
 use std::cell::RefCell;
 use std::sync::{Arc, OnceLock, Weak};
@@ -7,18 +8,19 @@ use std::sync::{Arc, OnceLock, Weak};
 use super::compressed::Dictionary;
 use super::handle::{Handle, Wait};
 
-/// A thread keeps a buffer up to this size between reads. Unit: bytes.
+/// The largest read buffer that a thread keeps for reuse between reads. Unit: bytes.
 const KEPT_BYTES: usize = 64 << 10;
 
 thread_local! {
     static STORED: RefCell<Vec<u8>> = RefCell::default();
 }
 
-/// What a value file shares with the addresses in it. Bytes that are written never change, and a new
-/// file with the same name has another one of these.
+/// The parts of a value file that are shared with every `Address` that points into the file. Bytes
+/// never change once they are written, and a new file that reuses the name gets a new `SharedFile`,
+/// so an address never refers to other data.
 #[derive(Default)]
 pub(crate) struct SharedFile {
-    /// Empty before the first flush.
+    /// The open file. The cell is empty until the first flush creates the file.
     pub(crate) handle: OnceLock<Handle>,
     pub(crate) dictionary: OnceLock<Arc<Dictionary>>,
 }
@@ -27,23 +29,27 @@ pub(crate) struct SharedFile {
 pub(crate) struct Address {
     pub(crate) file: Weak<SharedFile>,
     pub(crate) offset: u32,
-    /// The value is compressed if this is below `len`.
+    /// The length of the value in the file. The value is compressed if `stored_len` is less than
+    /// `len`.
     pub(crate) stored_len: u32,
     pub(crate) len: u32,
-    /// The checksum of the row up to its value, and that of the whole row.
+    /// Two checksums: the running checksum of the bytes that precede the value, and the checksum of
+    /// the whole row.
     pub(crate) checksums: [u32; 2],
-    /// Number of the row's bytes after its value.
+    /// The number of bytes that follow the value in the encoded row.
     pub(crate) rest_len: u16,
 }
 
 impl Address {
-    /// Whether [`Self::read`] would find the bytes now.
+    /// Returns true if the value's bytes are in the page cache, so that [`Self::read`] would not
+    /// have to wait for the disk.
     pub(crate) fn is_cached(&self) -> bool {
         self.with_stored(Wait::Never, |_, _| Some(())).is_some()
     }
 
-    /// The checked value of a row that lacks it. `None` if that needs the disk, the value has moved, or
-    /// it is damaged.
+    /// Reads the value at this address and verifies it against the checksum of `row`, which is the
+    /// row without its value. Returns `None` if the value is not in the page cache, has been moved,
+    /// or is damaged.
     pub(crate) fn read(&self, row: &[u8], wait: Wait) -> Option<Vec<u8>> {
         let value = self.with_stored(wait, |file, stored| {
             if self.stored_len >= self.len {

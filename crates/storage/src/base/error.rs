@@ -7,7 +7,8 @@ use rustix::io::Errno;
 
 use super::types::Fatal;
 
-/// The advice for damage whose way out depends on the other files of the member.
+/// The advice given to the operator when the right way to fix the damage depends on the member's
+/// other files.
 pub(crate) const ASK_CHECK: &str = "`kelson check` says what to do";
 
 /// Why a data directory or its state cannot be used. The texts are written for operators.
@@ -19,7 +20,7 @@ pub enum OpenError {
         /// The data directory.
         path: PathBuf,
     },
-    /// The directory has files of etcd.
+    /// The directory contains files that etcd wrote.
     #[error(
         "{} holds data of etcd: start Kelson on it once, which takes them over, or restore a snapshot \
          into an empty data directory", path.display()
@@ -34,7 +35,7 @@ pub enum OpenError {
         /// The data directory.
         path: PathBuf,
     },
-    /// The directory has no member.
+    /// The directory contains no member's data.
     #[error("{} holds no member of Kelson", path.display())]
     NoMember {
         /// The data directory.
@@ -48,7 +49,7 @@ pub enum OpenError {
     NewerVersion {
         /// The file with the format version.
         path: PathBuf,
-        /// Its format version.
+        /// The format version found in the file.
         found: u32,
         /// The newest format version that this version supports.
         known: u32,
@@ -63,21 +64,22 @@ pub enum OpenError {
         /// Advice to the operator.
         advice: &'static str,
     },
-    /// A newer version of Kelson wrote the state. It is not damaged, so it is never set aside.
+    /// A newer version of Kelson wrote the state. Such a state is not damaged, so it is never
+    /// renamed to `state.bad-N`.
     #[error(
         "{} cannot be used: {reason}; start the newer version of Kelson again", path.display()
     )]
     NewerState {
         /// The file or directory with the version.
         path: PathBuf,
-        /// How it shows that it is newer.
+        /// The evidence that a newer version wrote the state.
         reason: String,
     },
     /// Another part of the store cannot start.
     #[error(transparent)]
     Start(#[from] Fatal),
-    /// The operating system cannot read a file of the member. Its contents are unknown, so nothing
-    /// is deleted or set aside.
+    /// The operating system failed to read a file of the member. The file may well be intact, so
+    /// nothing is deleted or renamed.
     #[error(
         "cannot {doing} {}: {source}; nothing was deleted or set aside: {}", path.display(), remedy(source)
     )]
@@ -101,14 +103,15 @@ pub enum OpenError {
     },
 }
 
-/// Whether the disk or the file system has lost the requested bytes. Any other error says nothing about a file.
+/// Returns true if the error means that the disk or the file system has lost the requested bytes.
+/// Any other error is no evidence that the file is damaged.
 #[must_use]
 pub fn is_bad_block(error: &io::Error) -> bool {
     // ext4 and XFS report a checksum mismatch as `EBADMSG`, and a corrupt structure as `EUCLEAN`.
     matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))
 }
 
-/// What the operator can do about a file that the system cannot read.
+/// Returns advice for the operator about a file that could not be read because of `error`.
 pub(crate) fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::PermissionDenied => {
@@ -126,12 +129,12 @@ pub(crate) fn remedy(error: &io::Error) -> &'static str {
 }
 
 impl OpenError {
-    /// An [`OpenError::Io`].
+    /// Creates an [`OpenError::Io`].
     pub fn io(doing: &'static str, path: &Path, source: io::Error) -> Self {
         Self::Io { doing, path: path.to_owned(), source }
     }
 
-    /// An [`OpenError::Unread`].
+    /// Creates an [`OpenError::Unread`].
     pub fn unread(doing: &'static str, path: &Path, source: io::Error) -> Self {
         Self::Unread { doing, path: path.to_owned(), source }
     }

@@ -9,20 +9,22 @@
 #[inline(always)]
 pub fn hit(_name: &'static str) {}
 
-/// As [`hit`], for code that must not block its thread: the caller has to sleep for the returned
-/// time.
+/// Like [`hit`], but for code that must not block its thread. Instead of sleeping, this function
+/// returns the duration for which the caller must sleep.
 #[cfg(not(feature = "failpoints"))]
 #[inline(always)]
 pub fn delay(_name: &'static str) -> Option<std::time::Duration> {
     None
 }
 
-/// As [`hit`], for the saving of log records: [`save_sleeps`] returns true during the sleep.
+/// Like [`hit`], but for failpoints in the code that writes log records. [`save_sleeps`] returns
+/// true while such a failpoint sleeps.
 #[cfg(not(feature = "failpoints"))]
 #[inline(always)]
 pub fn hit_in_save(_name: &'static str) {}
 
-/// Whether a save of log records is sleeping, see [`hit_in_save`]. Reads wait until it ends.
+/// Returns true while a write of log records sleeps in [`hit_in_save`]. Reads wait until the sleep
+/// ends.
 #[cfg(not(feature = "failpoints"))]
 #[inline(always)]
 #[must_use]
@@ -41,7 +43,7 @@ mod armed {
 
     use parking_lot::Mutex;
 
-    /// The names of the listed failpoints, sorted.
+    /// The sorted names of the failpoints that are advertised to etcd's robustness suite.
     pub const NAMES: [&str; 24] = [
         "afterCommit",
         "afterStartDBTxn",
@@ -69,9 +71,10 @@ mod armed {
         "raftBeforeSave",
     ];
 
-    /// Failpoints around the installation of a snapshot. They can be armed but are not listed.
-    /// etcd's suite expects a listed one to be hit after a member has missed a second or two of
-    /// writes, but here such a member still catches up from the log.
+    /// Failpoints around the installation of a snapshot. These failpoints can be armed, but are not
+    /// advertised. etcd's robustness suite expects an advertised snapshot failpoint to be hit after
+    /// a member has missed a second or two of writes, but a Kelson member that is only that far
+    /// behind catches up from the log.
     pub const UNLISTED: [&str; 6] = [
         "applyBeforeOpenSnapshot",
         "raftAfterApplySnap",
@@ -90,19 +93,20 @@ mod armed {
         /// The failpoint is not armed.
         #[error("failpoint: failpoint is disabled")]
         Disabled,
-        /// The term is invalid.
+        /// The term, which is gofail's name for the action of a failpoint, cannot be parsed.
         #[error("failpoint: {0:?} is none of panic, sleep(ms), sleep(\"1s\"), off, N*term")]
         Term(String),
     }
 
     #[derive(Clone, Debug)]
     struct Armed {
-        /// The term as it was written.
+        /// The gofail term exactly as the test supplied it.
         text: String,
-        /// How many more times it may act; `None` = no limit.
+        /// The number of times that the failpoint may still trigger, or `None` if there is no
+        /// limit.
         left: Option<u32>,
         action: Action,
-        /// How often it has acted.
+        /// The number of times that the failpoint has triggered since it was armed.
         count: u64,
     }
 
@@ -113,7 +117,7 @@ mod armed {
     }
 
     static ARMED: Mutex<BTreeMap<&'static str, Armed>> = Mutex::new(BTreeMap::new());
-    /// Number of log saves that are sleeping.
+    /// The number of log writes that are currently sleeping in a failpoint.
     static SLEEPING_SAVES: AtomicUsize = AtomicUsize::new(0);
 
     /// Marks a failpoint: ends the process or sleeps on this thread, if a test has armed it.
@@ -123,7 +127,8 @@ mod armed {
         }
     }
 
-    /// As [`hit`], for the saving of log records: [`save_sleeps`] returns true during the sleep.
+    /// Like [`hit`], but for failpoints in the code that writes log records. [`save_sleeps`]
+    /// returns true while such a failpoint sleeps.
     pub fn hit_in_save(name: &'static str) {
         if let Some(time) = delay(name) {
             SLEEPING_SAVES.fetch_add(1, Ordering::SeqCst);
@@ -132,18 +137,19 @@ mod armed {
         }
     }
 
-    /// Whether a save of log records is sleeping, see [`hit_in_save`]. Reads wait until it ends, as
-    /// in etcd, where one loop saves records and answers reads. etcd's suite lets a client write
-    /// again after a failure only once a read has succeeded. If reads did not wait, every client
-    /// would leave several writes unanswered during one sleep, and the suite's search for a valid
-    /// order could take minutes.
+    /// Returns true while a write of log records sleeps in [`hit_in_save`]. Reads wait until the
+    /// sleep ends, as they do in etcd, where a single loop both writes records and answers reads.
+    ///
+    /// After a failed write, etcd's robustness suite lets a client write again only once a read has
+    /// succeeded. If reads did not wait, every client would leave several writes unanswered during
+    /// one sleep, and the suite's linearizability check could take minutes.
     #[must_use]
     pub fn save_sleeps() -> bool {
         SLEEPING_SAVES.load(Ordering::SeqCst) > 0
     }
 
-    /// As [`hit`], for code that must not block its thread: the caller has to sleep for the
-    /// returned time.
+    /// Like [`hit`], but for code that must not block its thread. Instead of sleeping, this
+    /// function returns the duration for which the caller must sleep.
     pub fn delay(name: &'static str) -> Option<Duration> {
         debug_assert!(NAMES.contains(&name) || UNLISTED.contains(&name), "{name}");
         let mut all = ARMED.lock();
@@ -155,7 +161,7 @@ mod armed {
         }
         armed.count += 1;
         match armed.action {
-            // Like a crash: no destructor runs and nothing is flushed.
+            // Abort to simulate a crash: no destructor runs and nothing is flushed.
             Action::Panic => {
                 eprintln!("kelson: failpoint {name}: panic");
                 std::process::abort();
@@ -193,7 +199,7 @@ mod armed {
     /// Arms the failpoints listed in `GOFAIL_FAILPOINTS`: `name=term;name=term`.
     ///
     /// # Errors
-    /// As [`arm`].
+    /// Returns the same errors as [`arm`].
     pub fn arm_all(text: &str) -> Result<(), FailpointError> {
         for part in text.split(';').filter(|part| !part.trim().is_empty()) {
             let (name, term) = part.split_once('=').ok_or_else(|| refused(part))?;
@@ -212,7 +218,8 @@ mod armed {
         was.map(drop).ok_or(FailpointError::Disabled)
     }
 
-    /// The term of an armed failpoint, empty if it is not armed, and how often it has acted since.
+    /// Returns the term with which a failpoint is armed, and the number of times it has triggered
+    /// since it was armed. The term is empty if the failpoint is not armed.
     ///
     /// # Errors
     /// The failpoint does not exist.
@@ -231,7 +238,8 @@ mod armed {
         FailpointError::Term(text.to_owned())
     }
 
-    /// `None`: the action is invalid; `Some(None)`: off.
+    /// Parses the action of a term. Returns `None` if the action is invalid, and `Some(None)` if
+    /// the action is `off`.
     #[allow(clippy::option_option, reason = "both have a name here")]
     fn parse(action: &str) -> Option<Option<Action>> {
         if action == "off" {

@@ -1,4 +1,5 @@
-//! Bounds the value files that the process keeps open. The others are opened for each use, until there is room.
+//! Limits the number of value files that the process keeps open. A file beyond the limit is opened
+//! anew for each use, until closing another file makes room for it.
 
 use std::fs::File;
 use std::io::{self, IoSliceMut};
@@ -15,24 +16,27 @@ use super::access::Access;
 use super::blocking::blocking;
 
 const LIMIT_DIVISOR: u64 = 32;
-/// `TMPFS_MAGIC` of `statfs`.
+/// The `f_type` that `statfs` reports for tmpfs (`TMPFS_MAGIC`).
 const TMPFS: i128 = 0x0102_1994;
 
 static KEPT: AtomicU64 = AtomicU64::new(0);
 
-/// How many value files stay open under this limit of open files.
+/// Returns the maximum number of value files that stay open, given the process's `limit` on open
+/// files.
 #[must_use]
 pub fn open_value_files_max(limit: u64) -> u64 {
     limit / LIMIT_DIVISOR
 }
 
-/// A file that exists.
+/// A handle to an existing value file. The handle keeps the file open if the limit on open value
+/// files allows it.
 pub(crate) struct Handle {
     file: OnceLock<File>,
     access: Access,
-    /// No read waits, because there is no disk.
+    /// True if the file is on tmpfs, where a read never waits for a disk.
     is_on_tmpfs: bool,
-    /// The file system cannot say whether a read would wait, as overlayfs, ZFS and FUSE.
+    /// True if the file system does not support `RWF_NOWAIT`, and so cannot report whether a read
+    /// would block. Examples are overlayfs, ZFS and FUSE.
     lacks_nowait: AtomicBool,
 }
 
@@ -40,7 +44,9 @@ pub(crate) struct Handle {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
     Never,
-    /// Only where the file system cannot tell. Elsewhere the persister reads what the page cache lacks.
+    /// The read may block, but only on a file system that cannot report whether the data is in the
+    /// page cache. On other file systems a cache miss fails, and the caller reads the value through
+    /// the persister.
     IfUnknown,
 }
 
@@ -60,7 +66,8 @@ impl Handle {
     fn keep_if_room(&self, file: File) {
         let max = open_value_files_max(getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX));
         if KEPT.load(Relaxed) < max {
-            // Updating the access time may wait for the disk. Only the owner of the file can turn that off.
+            // Updating the access time may block on the disk, so turn it off. The error is ignored,
+            // because only the owner of the file may set this flag.
             let _ = fcntl_setfl(&file, OFlags::NOATIME);
             KEPT.fetch_add(self.file.set(file).is_ok().into(), Relaxed);
         }
@@ -80,7 +87,8 @@ impl Handle {
         result
     }
 
-    /// Fills `out` if the page cache has all of it, and returns whether it has.
+    /// Fills `out` from the page cache, starting at `offset`. Returns false if the page cache does
+    /// not hold all of the requested bytes.
     pub(crate) fn read_cached(&self, offset: u64, out: &mut [u8], wait: Wait) -> bool {
         let Some(file) = self.file.get() else { return false };
         let len = out.len();

@@ -1,5 +1,5 @@
-//! What all other modules use: data types, rows, options, errors, time limits, histograms, and
-//! failpoints.
+//! The building blocks of all other modules: data types, rows, options, errors, timeouts,
+//! histograms and failpoints.
 
 pub(crate) mod access;
 pub(crate) mod address;

@@ -10,28 +10,33 @@ pub struct Options {
     pub data_dir: PathBuf,
     /// The persister makes a checkpoint after this many changed bytes.
     pub checkpoint_bytes: u64,
-    /// Longest time between a change and the checkpoint that holds it.
+    /// The longest time between a change and the checkpoint that makes the change durable.
     pub checkpoint_interval: Duration,
-    /// Revisions that a compaction removes in one batch.
+    /// The number of revisions that a compaction removes in one batch.
     pub compaction_batch_limit: usize,
     /// Pause between two batches of a compaction.
     pub compaction_sleep: Duration,
-    /// A command that takes longer to apply is logged and counted; zero disables this.
+    /// A command that takes longer than this to apply is logged and counted as slow. Zero disables
+    /// the check.
     pub slow_apply: Duration,
-    /// Memory for recent revisions, which serve watchers; older ones are read from disk.
+    /// The memory limit for the recent revisions that are kept for watchers. Older revisions are
+    /// read from disk. Unit: bytes.
     pub recent_bytes: usize,
-    /// Memory for keys, their revisions and leases. The newest values get
-    /// what is left; the others are read from disk. Unit: bytes.
+    /// The memory limit for keys, their revisions and leases. Any memory left within the limit
+    /// caches the newest values, and all other values are read from disk. Unit: bytes.
     pub keys_bytes: i64,
-    /// Values also leave memory while they and the keys take more than this. Unit: bytes.
+    /// A second limit that applies only to caching: values are evicted from memory while values and
+    /// keys together use more than this. Unit: bytes.
     pub values_bytes: i64,
-    /// Memory that the engine may use for clean pages. It may use about as much again for pages
-    /// written since it was opened; for a large database more, up to `written_bytes`. Unit: bytes.
+    /// The memory that sled may use for clean pages. Pages written since the database was opened
+    /// may use about the same amount again, or up to `written_bytes` in a large database.
+    /// Unit: bytes.
     pub sled_cache_bytes: u64,
-    /// See `sled_cache_bytes`.
+    /// The memory limit for pages written since the database was opened. See `sled_cache_bytes`.
+    /// Unit: bytes.
     pub written_bytes: u64,
-    /// For simulations, which must be deterministic: after each applied entry the store waits until
-    /// all its background work is done.
+    /// If true, the store waits after each applied entry until all of its background work is done.
+    /// Simulations need this to be deterministic.
     pub synchronous: bool,
 }
 
@@ -54,7 +59,8 @@ impl Options {
         }
     }
 
-    /// The memory of the index above which values leave it.
+    /// Returns the memory use of the index above which values are evicted from the index.
+    /// Unit: bytes.
     pub(crate) fn index_bytes(&self) -> i64 {
         self.keys_bytes.min(self.values_bytes)
     }

@@ -11,10 +11,12 @@ use triomphe::ThinArc;
 
 use super::address::Address;
 
-/// What the allocation of a row has before it: a count, a length and the place of an address. Unit: bytes.
+/// The size of the header that precedes the row in a `SharedRow` allocation: the reference count,
+/// the length and the optional pointer to an `Address`. Unit: bytes.
 pub(crate) const HEAD_BYTES: usize = 24;
 
-/// A row in memory, and where its value is if it lacks that. Clones share it; a handle takes 8 bytes.
+/// A reference-counted row in memory. A row that is stored without its value may also carry the
+/// address of the value in a value file. Clones share the allocation, and each clone takes 8 bytes.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedRow(ThinArc<Option<Box<Address>>, u8>);
 
@@ -24,7 +26,8 @@ impl SharedRow {
         Self(ThinArc::from_header_and_slice(None, row))
     }
 
-    /// Copies a row that lacks its value, and adds the address of that.
+    /// Returns a copy of this row, which must be stored without its value, that carries the
+    /// `address` of the value.
     pub(crate) fn with_address(&self, address: Address) -> Self {
         Self(ThinArc::from_header_and_slice(Some(Box::new(address)), self))
     }
@@ -51,7 +54,7 @@ impl AsRef<[u8]> for SharedRow {
 /// Largest size of a row that the index can store; larger rows count as this size.
 const SIZE_MAX: u32 = u32::MAX >> 1;
 
-/// Size of a row as the index counts it.
+/// Returns the size of a row for the index, capped at `SIZE_MAX`.
 pub(crate) fn size(row: &[u8]) -> u32 {
     u32::try_from(row.len()).unwrap_or(SIZE_MAX).min(SIZE_MAX)
 }
@@ -92,7 +95,8 @@ pub(crate) fn encode(scratch: &mut Vec<u8>, fields: &RowFields<'_>) -> SharedRow
     SharedRow::new(scratch)
 }
 
-/// Copies a row without its value. The size of the whole row follows it.
+/// Returns a copy of the row without its value. The size of the complete row is appended to the
+/// copy as four bytes.
 pub(crate) fn without_value(
     scratch: &mut Vec<u8>,
     row: &SharedRow,
@@ -111,13 +115,15 @@ pub(crate) fn without_value(
     SharedRow::new(scratch)
 }
 
-/// What [`without_value`] makes, from a row that lacks its value already. `size` is that of the whole row.
+/// Builds the same layout as [`without_value`] from a row whose value has already been removed.
+/// `size` is the size of the complete row.
 pub(crate) fn with_size(row: &[u8], size: usize) -> SharedRow {
     let size = u32::try_from(size).unwrap_or(SIZE_MAX).min(SIZE_MAX);
     SharedRow::new(&[row, &size.to_le_bytes()].concat())
 }
 
-/// Splits what `without_value` has made into the row and the size of the whole row.
+/// Splits the result of `without_value` into the row without its value and the size of the complete
+/// row.
 pub(crate) fn split_size(row: &SharedRow) -> (&[u8], u32) {
     let (row, size) = row.split_last_chunk().expect("`without_value` has added the size");
     (row, u32::from_le_bytes(*size))
@@ -133,14 +139,14 @@ fn put_fields(scratch: &mut Vec<u8>, fields: &RowFields<'_>) {
     put_number(scratch, LEASE, fields.lease);
 }
 
-/// Encodes the row of a deletion, which contains only the key.
+/// Encodes a tombstone: the row that records a deletion, which contains only the key.
 pub(crate) fn encode_tombstone(scratch: &mut Vec<u8>, key: &[u8]) -> SharedRow {
     scratch.clear();
     put_bytes(scratch, KEY, key);
     SharedRow::new(scratch)
 }
 
-/// The size of what [`encode_tombstone`] makes.
+/// Returns the size of the row that [`encode_tombstone`] produces for `key`.
 pub(crate) fn tombstone_size(key: &[u8]) -> u32 {
     1 + prost::length_delimiter_len(key.len()) as u32 + size(key)
 }
@@ -160,7 +166,8 @@ fn put_number(out: &mut Vec<u8>, tag: u8, number: i64) {
     }
 }
 
-/// The key of a row that starts with its key.
+/// Returns the key of a row without parsing the other fields. The result is empty if the key is not
+/// the row's first field.
 pub(crate) fn leading_key(row: &[u8]) -> &[u8] {
     let Some((&KEY, mut rest)) = row.split_first() else { return &[] };
     let len = match rest.split_first() {
@@ -212,7 +219,8 @@ pub fn parse(row: &[u8]) -> Option<ParsedRow> {
     Some(parsed)
 }
 
-/// The `KeyValue` of a row with these fields.
+/// Builds the `KeyValue` of a row from its already parsed fields, without copying the key or the
+/// value.
 pub(crate) fn parsed_key_value(row: &SharedRow, parsed: ParsedRow) -> KeyValue {
     slices(&share(row), parsed)
 }

@@ -1,11 +1,12 @@
-//! Lets `kelson lab` slow the log's syncs of a member without privileges.
+//! Lets `kelson lab` simulate a slow disk without root privileges, by delaying each fdatasync of a
+//! member's raft log.
 
 use std::ffi::OsString;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-/// The environment variable with the path of a file. While that has a number, each sync of the log takes
-/// so many milliseconds longer.
+/// The name of an environment variable that holds the path of a file. While the file contains a
+/// number, each fdatasync of the raft log is delayed by that many milliseconds.
 pub const SYNC_DELAY_VARIABLE: &str = "KELSON_LAB_SYNC_DELAY_FILE";
 
 pub(crate) fn wait() {

@@ -1,13 +1,14 @@
 //! Time limits that ignore pauses of the whole process.
 //!
-//! A paused container, or a virtual machine that moves to another host, can stand still for
-//! minutes. That must not count as a timeout, because nothing in the process could have finished
-//! during the pause. So a wait is measured in many short steps, and each step counts for little
+//! A paused container, or a virtual machine that migrates to another host, can be frozen for
+//! minutes. The pause must not cause a timeout, because no work in the process could have finished
+//! during it. A wait is therefore measured in many short steps, and each step is capped at slightly
 //! more than its planned length.
 
 use std::time::{Duration, Instant};
 
-/// Measures time in short steps.
+/// Measures elapsed time in short, capped steps, so that a pause of the whole process is not
+/// counted.
 #[derive(Debug)]
 pub(crate) struct StepTimer {
     step_max: Duration,
@@ -49,7 +50,7 @@ impl Timeout {
         self.waited > self.limit
     }
 
-    /// Starts the time limit again, because there was progress.
+    /// Resets the elapsed time to zero. Callers use this when the awaited work has made progress.
     pub(crate) fn restart(&mut self) {
         self.waited = Duration::ZERO;
         self.timer.last = Instant::now();
@@ -62,7 +63,8 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_secs(1);
 
-    /// Otherwise a member that was paused for a minute would exit when it continues.
+    /// If pauses counted, a member that was paused for a minute would time out and exit as soon as
+    /// it resumed.
     #[test]
     fn time_in_which_the_process_stood_still_does_not_count() {
         let begun = Instant::now();

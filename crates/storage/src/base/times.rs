@@ -16,7 +16,8 @@ use super::types::Reply;
 pub(crate) struct AtomicHistogram<const N: usize> {
     first: Duration,
     nanos: AtomicU64,
-    /// Not cumulative. Durations above the last bound are counted only in `total`.
+    /// The number of durations in each bucket; the counts are not cumulative. Durations above the
+    /// last bound are counted only in `total`.
     buckets: [AtomicU64; N],
     total: AtomicU64,
 }
@@ -136,7 +137,8 @@ fn first_range(op: &Op) -> Option<(&Bytes, &Bytes)> {
 
 static NO_END: Bytes = Bytes::new();
 
-/// The key and the range end by which logs and reports name a transaction.
+/// Returns the key and the range end that identify a transaction in logs and reports. They come
+/// from the transaction's first comparison, or else from its first success operation.
 #[must_use]
 pub fn first_range_of(txn: &TxnRequest) -> Option<(&Bytes, &Bytes)> {
     if let Some(compare) = txn.compare.first() {
@@ -150,7 +152,8 @@ pub fn first_range_of(txn: &TxnRequest) -> Option<(&Bytes, &Bytes)> {
     }
 }
 
-/// A key range in a line about a slow request, in etcd's form. Long keys are cut.
+/// Formats a key range for the log line about a slow request, in the same format as etcd. Long keys
+/// are truncated.
 #[must_use]
 pub fn logged_range(key: &[u8], range_end: &[u8]) -> String {
     let quoted = |bytes: &[u8]| {
@@ -179,7 +182,8 @@ fn reply_bytes(reply: &Reply) -> usize {
 /// Durations of applied commands, by kind and result.
 pub(crate) struct ApplyTimes {
     by_kind: Vec<[AtomicHistogram<20>; 2]>,
-    /// Commands that take longer are counted and logged. Zero turns this off.
+    /// Commands that take longer than this to apply are counted and logged as slow. Zero disables
+    /// the check.
     slow: Duration,
     slow_count: AtomicU64,
 }
@@ -191,8 +195,8 @@ impl ApplyTimes {
         Self { by_kind, slow, slow_count: AtomicU64::new(0) }
     }
 
-    /// Records a command that began at `start` and has just finished. Returns the time.
-    /// `reply` is `None` if it was refused.
+    /// Records the duration of a command that began at `start` and has just finished, and returns
+    /// the current time. `reply` is `None` if the command failed.
     pub(crate) fn add(&self, command: &Command, reply: Option<&Reply>, start: Instant) -> Instant {
         let now = Instant::now();
         let took = now.saturating_duration_since(start);
@@ -220,9 +224,11 @@ pub(crate) struct StateTimes {
     pub(crate) apply: ApplyTimes,
     /// Durations for which compactions held the index lock.
     pub(crate) index_compaction: AtomicHistogram<14>,
-    /// Durations of whole compactions, until their last slice was queued for removal.
+    /// The durations of whole compactions, each measured until its last batch of rows was queued
+    /// for removal.
     pub(crate) compaction: AtomicHistogram<14>,
-    /// End of the last compaction. Unit: seconds since 1970; 0 = none since the start.
+    /// The time at which the last compaction finished, in seconds since 1970, or 0 if none has
+    /// finished since the store was opened.
     last_compaction: AtomicI64,
     /// TTLs of granted leases.
     lease_ttls: AtomicHistogram<24>,
@@ -234,20 +240,23 @@ pub struct StoreTimes {
     /// Durations of applied commands: etcd's name of the kind, whether the command succeeded, and
     /// the histogram. Kinds that never occurred are left out.
     pub apply: Vec<(&'static str, bool, DurationHistogram)>,
-    /// Commands that took longer than [`crate::Options::slow_apply`].
+    /// The number of commands that took longer than [`crate::Options::slow_apply`].
     pub slow_applies: u64,
     /// Durations for which compactions held the index lock.
     pub index_compaction: DurationHistogram,
-    /// Durations of whole compactions, until their last slice was queued for removal.
+    /// The durations of whole compactions, each measured until its last batch of rows was queued
+    /// for removal.
     pub compaction: DurationHistogram,
-    /// End of the last compaction. Unit: seconds since 1970; 0 = none since the start.
+    /// The time at which the last compaction finished, in seconds since 1970, or 0 if none has
+    /// finished since the store was opened.
     pub last_compaction: i64,
     /// TTLs of granted leases.
     pub lease_ttls: DurationHistogram,
 }
 
 impl StoreTimes {
-    /// Number of successful commands of a kind, given by etcd's name.
+    /// Returns the number of successfully applied commands of one kind. `kind` is etcd's name for
+    /// the command, such as `Put`.
     #[must_use]
     pub fn applied(&self, kind: &str) -> u64 {
         let mut rows = self.apply.iter();

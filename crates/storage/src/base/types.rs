@@ -14,7 +14,8 @@ use kelson_api::mvccpb::KeyValue;
 use kelson_api::mvccpb::event::EventType;
 use tokio::sync::watch;
 
-/// Largest revision that is accepted. No store reaches it, and later increments cannot overflow.
+/// The largest revision that is accepted from outside. No store reaches this revision in practice,
+/// and it leaves enough headroom that later increments cannot overflow.
 pub const REVISION_MAX: i64 = i64::MAX / 4;
 
 /// Auth revision before the first change of users or roles.
@@ -58,7 +59,8 @@ pub enum Reply {
     DeleteRange(DeleteRangeResponse),
     /// Reply to a transaction.
     Txn(TxnResponse),
-    /// The compaction is in force for readers. The ticket is present if the request set `physical`.
+    /// The compaction has taken effect for readers. Holds a ticket to wait for the removal of the
+    /// rows if the request set `physical`.
     Compact(Option<CompactionTicket>),
     /// Reply to a grant: id and TTL.
     LeaseGrant(LeaseGrantResponse),
@@ -80,7 +82,8 @@ pub enum Reply {
     Login(String),
 }
 
-/// Waits until a compaction has removed its rows and the removal is on disk.
+/// A handle with which a caller waits until a compaction has removed its rows and the removal is
+/// durable.
 #[derive(Clone, Debug)]
 pub struct CompactionTicket {
     pub(crate) revision: i64,
@@ -122,7 +125,8 @@ impl From<Fatal> for std::io::Error {
 pub struct Position {
     /// The store revision.
     pub revision: i64,
-    /// The last log entry whose changes after that revision are included; 0 = none.
+    /// The index of the last log entry whose changes are included although they came after
+    /// `revision`, or 0 if no such changes are included.
     pub entry: u64,
 }
 
@@ -141,7 +145,8 @@ pub struct LeaseRow {
     pub id: i64,
     /// Granted TTL. Unit: seconds.
     pub ttl: i64,
-    /// Remaining TTL at the last checkpoint; 0 = never checkpointed. Unit: seconds.
+    /// The remaining TTL at the lease's last checkpoint, or 0 if the lease was never checkpointed.
+    /// Unit: seconds.
     pub remaining_ttl: i64,
 }
 
@@ -150,9 +155,10 @@ pub struct LeaseRow {
 /// `grant`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GrantedLease {
-    /// The part that the log determines.
+    /// The replicated part of the lease, which is determined by the raft log.
     pub row: LeaseRow,
-    /// Unique among all leases of this process since its start. Members have different numbers.
+    /// A number that is unique among all leases granted since this process started. The number is
+    /// local: other members use other numbers for the same lease.
     pub grant: u64,
 }
 
@@ -161,13 +167,15 @@ pub struct GrantedLease {
 pub struct Sizes {
     /// Size of the state's files on disk.
     pub total: i64,
-    /// Size of the retained revisions: what would remain if all free space were returned.
+    /// The size of the retained revisions, which is the size that would remain if all free space
+    /// were reclaimed.
     pub in_use: i64,
 }
 
 impl Sizes {
-    /// `in_use`, but at most `total`: clients expect the part to be no larger than the whole. The
-    /// files are compressed, so the revisions in them can be larger than the files.
+    /// Returns `in_use`, capped at `total`, because clients expect the size in use not to exceed
+    /// the total size. The files are compressed, so the uncapped size of the revisions can exceed
+    /// the size of the files.
     pub fn in_use_of_total(&self) -> i64 {
         self.in_use.min(self.total)
     }
@@ -180,14 +188,15 @@ pub struct FeedEvent {
     pub kind: EventType,
     /// The key after the change.
     pub kv: KeyValue,
-    /// The key before this revision; `None` if it did not exist or that revision is compacted. In
-    /// the feed also `None` if its value was only on disk: see `lacks_prev_kv`.
+    /// The key-value pair before this revision, or `None` if the key did not exist or its previous
+    /// revision is compacted. In events from the feed, the field is also `None` if the previous
+    /// value was not in memory; see `lacks_prev_kv`.
     pub prev_kv: Option<KeyValue>,
 }
 
 impl FeedEvent {
-    /// Whether the key may have existed before this revision, but `prev_kv` does not tell.
-    /// `Reader::kv_before` finds it.
+    /// Returns true if `prev_kv` is `None` although the key may have existed before this revision.
+    /// `Reader::kv_before` looks up the previous key-value pair in that case.
     pub fn lacks_prev_kv(&self) -> bool {
         let is_creation = self.kind == EventType::Put && self.kv.version == 1;
         self.prev_kv.is_none() && !is_creation
@@ -203,21 +212,23 @@ pub struct RevisionEvents {
     pub events: Vec<FeedEvent>,
 }
 
-/// Answer of the feed to a request for recent revisions.
+/// The result of asking the in-memory feed of changes for recent revisions.
 #[derive(Clone, Debug)]
 pub enum RecentRevisions {
-    /// Every revision after the requested one, ascending, without a gap; empty = nothing new.
+    /// All revisions after the requested revision, in ascending order and without a gap. The list
+    /// is empty if there is no newer revision.
     Batches(Vec<Arc<RevisionEvents>>),
-    /// The feed has dropped some of them: read them with `Reader::changes`.
+    /// The feed has already dropped some of the requested revisions. The caller must read them with
+    /// `Reader::changes`.
     TooOld,
 }
 
-/// A part of the history.
+/// A run of consecutive revisions from the history, as returned by `Reader::changes`.
 #[derive(Clone, Debug)]
 pub struct Changes {
     /// Revisions in ascending order. All changes of a revision are in one batch.
     pub batches: Vec<Arc<RevisionEvents>>,
-    /// First revision not included: where the next call continues.
+    /// The first revision that is not included. The next call should continue from this revision.
     pub next: i64,
     /// Store revision when the history was read.
     pub store_revision: i64,
@@ -228,13 +239,15 @@ pub struct Changes {
 pub struct Row {
     /// Position of the change.
     pub key: RevisionKey,
-    /// The row records a deletion; its revision key ends in `t` in etcd.
+    /// True if the row is a tombstone, which records a deletion. etcd appends `t` to the revision
+    /// key of such a row.
     pub tombstone: bool,
     /// Encoded `KeyValue`, byte for byte what etcd stores.
     pub kv: Bytes,
 }
 
-/// A change outside the key space.
+/// A change to anything other than keys: leases, alarms, members, users, roles and compaction
+/// marks.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum MetaChange {
     /// Adds or replaces a lease.
@@ -267,16 +280,18 @@ pub(crate) enum MetaChange {
     RolePut(Role),
     /// Removes a role.
     RoleRemove(String),
-    /// A compaction comes into force for readers.
+    /// Records that a compaction to this revision has taken effect for readers.
     ScheduledCompaction(i64),
-    /// A compaction has removed its rows. Written by the persister itself.
+    /// Records that a compaction to this revision has removed all of its rows. The persister writes
+    /// this change itself; no log entry causes it.
     FinishedCompaction(i64),
 }
 
-/// The hash chain at one entry.
+/// The value of the hash chain after one log entry. The chain is a running hash over all applied
+/// entries and their changes, by which members detect that their states have diverged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HashChain {
-    /// Covers all entries after `since`.
+    /// The running hash over all entries after `since`.
     pub(crate) hash: u64,
     /// Index of the entry after which the chain began. It is 0, unless an older version without
     /// hash chains wrote the state. Only chains with the same `since` can be compared.
@@ -293,13 +308,13 @@ impl HashChain {
 /// Users and roles as stored on disk.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub struct AuthRows {
-    /// `None` = authentication was never enabled.
+    /// Whether authentication is enabled, or `None` if it was never enabled.
     pub enabled: Option<bool>,
-    /// `None` = users and roles were never changed.
+    /// The auth revision, or `None` if users and roles were never changed.
     pub revision: Option<u64>,
-    /// By ascending name.
+    /// The users, sorted by name.
     pub users: Vec<User>,
-    /// By ascending name.
+    /// The roles, sorted by name.
     pub roles: Vec<Role>,
 }
 
@@ -310,18 +325,19 @@ impl AuthRows {
     }
 }
 
-/// Whose rules decide a request that Kelson and etcd apply differently.
+/// Selects whose semantics apply to a request that Kelson and etcd would apply differently.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Rules {
-    /// Kelson's.
+    /// The request is applied with Kelson's semantics.
     #[default]
     Kelson,
-    /// etcd's, because an etcd has applied the entry, or may do so.
+    /// The request is applied with etcd's semantics, because a member that runs etcd has applied
+    /// the same entry or may apply it later.
     Etcd,
 }
 
-/// Everything that one log entry changes, or a part of its rows. An entry becomes durable as a whole or
-/// not at all.
+/// The changes that one log entry makes to the state. The rows of a large entry are split over
+/// several deltas, called parts. Either way, an entry becomes durable atomically.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(crate) struct Delta {
     pub(crate) id: LogId,
@@ -332,7 +348,8 @@ pub(crate) struct Delta {
     pub(crate) chain: HashChain,
     /// Approximate memory use, for the limit of the persister's queue.
     pub(crate) bytes: usize,
-    /// The next delta belongs to the same entry. A part has only rows, and no chain.
+    /// True if the next delta belongs to the same log entry. Such a partial delta carries only
+    /// rows, and its `chain` is not set.
     pub(crate) is_part: bool,
     /// Number of rows in the earlier parts of the entry.
     pub(crate) earlier_rows: usize,
@@ -341,11 +358,11 @@ pub(crate) struct Delta {
 /// Counters since the start, for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stats {
-    /// Keys put.
+    /// The number of keys that were put.
     pub puts: u64,
     /// Bytes of the keys and values put.
     pub put_bytes: u64,
-    /// Keys deleted.
+    /// The number of keys that were deleted.
     pub deletes: u64,
     /// Range requests, including those in transactions.
     pub ranges: u64,
@@ -357,38 +374,49 @@ pub struct Stats {
     pub compactions: u64,
     /// Revisions removed by compactions.
     pub compacted_rows: u64,
-    /// Old revisions and values beyond the memory limit that were read from disk.
+    /// The number of reads that went to disk, for old revisions and for values that did not fit
+    /// into the memory limit.
     pub disk_reads: u64,
 }
 
-/// No member has this id. The table of data directories has the [`etcd_mark`] there, because older
-/// versions keep such a row and refuse unknown tables.
+/// A reserved member id, which no real member has. The table of the members' storage UUIDs stores
+/// the [`etcd_mark`] under this id. The mark has no table of its own, because older versions
+/// preserve such a row but reject an unknown table.
 pub(crate) const ETCD_MARK: u64 = 0;
 
-/// Nor has any this one. Its row has the revision at which the cluster was restored.
+/// A reserved member id in the table of the members' storage UUIDs. The row with this id holds the
+/// revision at which the cluster was restored.
 pub const RESTORE_MARK: u64 = 1 << 63;
 
-/// Nor this one. Its row has the index of the last entry that has ended the rollback windows.
+/// A reserved member id in the table of the members' storage UUIDs. The row with this id holds the
+/// index of the last log entry that ended the rollback windows.
 pub(crate) const WINDOW_END_MARK: u64 = RESTORE_MARK + 1;
 
-/// That entry is a checkpoint of this lease, which cannot exist. So etcd and earlier versions pass it on
-/// unchanged, and ignore it.
+/// The payload of the log entry that ends the rollback windows. It is encoded as a checkpoint of
+/// lease 0, which cannot exist, so etcd and earlier versions of Kelson replicate the entry
+/// unchanged and otherwise ignore it.
 pub const WINDOW_END: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -1 };
 
-/// Nor this one. Its row describes the last raise of the revision.
+/// A reserved member id in the table of the members' storage UUIDs. The row with this id describes
+/// the last revision bump.
 pub(crate) const RAISE_MARK: u64 = RESTORE_MARK + 2;
 
-/// Nor this one. Its row exists from the first backup of the cluster until backups are turned off.
+/// A reserved member id in the table of the members' storage UUIDs. The row with this id exists
+/// from the first backup of the cluster until backups are turned off.
 pub const BACKUPS_MARK: u64 = RESTORE_MARK + 3;
 
-/// Adds that row. Like [`WINDOW_END`], it has no effect on etcd and on earlier versions.
+/// The payload of the log entry that records that the cluster has backups, by adding the
+/// `BACKUPS_MARK` row. Like [`WINDOW_END`], it has no effect on etcd or on earlier versions of
+/// Kelson.
 pub const BACKUPS_ON: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -2 };
 
-/// Removes that row.
+/// The payload of the log entry that records that backups are turned off, by removing the
+/// `BACKUPS_MARK` row.
 pub const BACKUPS_OFF: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -3 };
 
-/// The row which says that an etcd may share the membership of this entry: it comes from etcd's files, a
-/// restore or a change in etcd's form.
+/// Returns the id and the value of the row which records that members running etcd may share the
+/// raft membership of the log entry `membership`. That is the case if the membership comes from
+/// etcd's files, from a restore, or from a membership change in etcd's format.
 pub fn etcd_mark(membership: LogId) -> (u64, Bytes) {
     (ETCD_MARK, Bytes::copy_from_slice(&membership.index.to_be_bytes()))
 }
