@@ -1,5 +1,6 @@
-//! A second log that must have each operation on disk before that counts as durable. A thread of its own
-//! syncs it, so that the writer waits for both disks at the same time.
+//! Support for a second log (the copy) that must also have an operation on disk before the
+//! operation counts as durable. A separate thread syncs the copy, so that the two syncs run in
+//! parallel.
 
 use std::io;
 use std::sync::Arc;
@@ -7,11 +8,14 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use parking_lot::Mutex;
 
-/// The second log. Its owner gives it each operation before the first log gets that.
+/// A second log that is synced together with the raft log. The owner of the copy must write each
+/// operation to the copy before it submits the operation to the raft log.
 pub trait LogCopy: Send + Sync {
-    /// False for good once nothing relies on the copy any more.
+    /// Returns true while the copy is still needed. Once this method returns false, it never
+    /// returns true again.
     fn is_kept(&self) -> bool;
-    /// Returns when all that it has got is on disk, or when it is no longer kept.
+    /// Blocks until everything written to the copy is durable, or until the copy is no longer
+    /// needed.
     fn sync(&self);
 }
 
@@ -22,7 +26,7 @@ pub(super) struct CopySyncer {
 }
 
 impl CopySyncer {
-    /// Starts the thread, which ends when this is dropped.
+    /// Starts the thread that syncs `copy`. The thread exits when the returned value is dropped.
     pub(super) fn start(copy: Arc<dyn LogCopy>) -> io::Result<Self> {
         let (requests, requested) = channel();
         let (has_synced, synced) = channel();

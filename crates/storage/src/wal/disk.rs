@@ -14,7 +14,8 @@ use rustix::fs::{Advice, fadvise};
 
 use crate::base::access::Access;
 
-/// Largest folio of a file in the kernel's cache. Unit: bytes.
+/// The largest folio (group of contiguous pages) that Linux uses for a file in the page cache.
+/// Unit: bytes.
 const FOLIO_MAX: u64 = 2 << 20;
 
 /// The directory and file operations that the log uses.
@@ -47,9 +48,10 @@ pub trait LogFile: Send + Sync {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize>;
     /// Makes everything written so far durable (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
-    /// Asks the kernel to drop the file from its cache, from about `offset` on. The log calls this before
-    /// it appends there. Long reads and writes leave folios of up to 2 MiB in the cache, and Linux charges
-    /// a process for the whole folio each time that it changes a byte of it.
+    /// Asks the kernel to drop the file from the page cache, from about `offset` onward. The log
+    /// calls this method before it appends at that offset. Long reads and writes leave folios of up
+    /// to 2 MiB in the page cache, and Linux accounts a whole folio as written each time the
+    /// process changes one byte of it.
     fn drop_cache(&self, _offset: u64) {}
 }
 
@@ -128,7 +130,8 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        // A segment gets its name when it has its whole length.
+        // A segment is renamed only after it has reached its final length, so blocks that the file
+        // system has preallocated beyond its end can be released now.
         crate::base::preallocation::release(from);
         std::fs::rename(from, to)
     }
@@ -142,7 +145,8 @@ impl Disk for RealDisk {
     }
 }
 
-/// The local file system, for a tool that only reads the log. Each change fails.
+/// The local file system, for tools that only read the log. Every operation that would modify a
+/// file fails.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadOnlyDisk;
 
@@ -195,10 +199,12 @@ impl LogFile for File {
     }
 
     fn drop_cache(&self, offset: u64) {
-        // Linux keeps a folio that begins before the range.
+        // Round the offset down, because Linux does not drop a folio that begins before the given
+        // range.
         let start = offset - offset % FOLIO_MAX;
         let _is_only_a_hint = fadvise(self, start, None, Advice::DontNeed);
-        // Reading ahead would bring large folios back. The log reads whole runs of entries anyway.
+        // Turn off readahead, which would bring large folios back into the page cache. The log does
+        // not need readahead, because it reads whole runs of entries at once.
         let _is_only_a_hint = fadvise(self, 0, None, Advice::Random);
     }
 }

@@ -1,8 +1,8 @@
 //! Prints all records of a log in the order in which they were written, for people and tools.
 //!
-//! It takes no lock and changes nothing, so it also works on the log of a running member and then
-//! shows what had been written at that time. Purged and void entries are included as long as their
-//! segment exists.
+//! Dumping takes no lock and modifies nothing, so it also works on the log of a running member,
+//! where it shows the records written so far. Purged and truncated entries are included as long as
+//! their segment exists.
 
 use std::path::Path;
 
@@ -19,11 +19,11 @@ use super::{Entry, LogError, LogOptions};
 /// One record of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DumpedRecord {
-    /// An entry. It is void if a `TruncatedAfter` with a lower index follows.
+    /// A log entry. The entry was later removed if a `TruncatedAfter` with a lower index follows.
     Entry(Entry),
     /// The vote that applies from here on, as opaque bytes of the raft crate.
     Vote(Bytes),
-    /// All entries after this index are void.
+    /// All entries after this index were removed by a truncation.
     TruncatedAfter(u64),
     /// All entries up to here are no longer needed.
     Purged(LogId),
@@ -32,8 +32,8 @@ pub enum DumpedRecord {
 }
 
 impl LogOptions {
-    /// Settings for checking the log in `dir` if nothing else tells which member owns it: the first
-    /// segment with a valid header names the owner.
+    /// Returns options for checking the log in `dir` when the owning member is not otherwise known.
+    /// The member's identity is taken from the first segment that has a valid header.
     pub fn of_existing(dir: &Path) -> LogOptions {
         let sequences = list(dir).unwrap_or_default();
         let read = |sequence| load_any(&ReadOnlyDisk, dir, sequence).ok();
@@ -128,7 +128,8 @@ fn shown(record: &Record<'_>) -> Option<DumpedRecord> {
     })
 }
 
-/// As [`dump`] for a damaged log: passes over missing segments, damaged headers and bad records.
+/// Like [`dump`], but for a damaged log: missing segments, damaged headers and invalid records are
+/// skipped.
 ///
 /// # Errors
 /// The system cannot read a file.
@@ -146,7 +147,8 @@ pub fn dump_readable(
     for sequence in sequences {
         let path = segment_path(dir, sequence);
         let bytes = std::fs::read(&path).map_err(|error| LogError::io("read", &path, error))?;
-        // A checksum covers the segment and the position, so no other bytes pass for a record.
+        // A record's checksum is seeded with the segment number and the member's identity, so stale
+        // or foreign bytes are not mistaken for a record during this search.
         let seed = ChecksumSeed::new(sequence, &options.identity);
         let mut position = SEGMENT_HEADER;
         while position < bytes.len() {

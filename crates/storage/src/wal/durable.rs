@@ -1,7 +1,8 @@
 //! The durable index: the highest log index that survives a power cut.
 //!
-//! Every checkpoint of the state waits for it, because the durable state must never be ahead of the
-//! durable log. Only the log changes it, or a test through [`DurableIndex::manual`].
+//! Every checkpoint of the state waits for the durable index, because the durable state must never
+//! be ahead of the durable log. Only the log changes the index, except in tests and tools, which
+//! use [`DurableIndex::manual`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Why the log refuses to open, or refuses an operation.
+//! The errors of opening the log and of operations on the log.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ pub enum LogError {
         /// The error from the operating system.
         source: io::Error,
     },
-    /// Bytes that were durable have changed.
+    /// A segment is corrupt: bytes that had been made durable have changed.
     #[error(
         "log segment {} is damaged at byte {offset}: {reason}; acknowledged entries may be lost",
         file.display()
@@ -65,7 +65,7 @@ pub enum LogError {
     NewerVersion {
         /// The file.
         file: PathBuf,
-        /// Its format version.
+        /// The format version in the segment's header.
         version: u32,
     },
     /// The segment belongs to another member.
@@ -93,15 +93,15 @@ pub enum LogError {
     OutOfOrder {
         /// The end of the log before the entry.
         last: LogId,
-        /// The first entry that does not fit.
+        /// The first entry whose index or term does not follow from the entry before it.
         entry: LogId,
     },
     /// The payload or vote is too large for a segment.
     #[error("a log record of {bytes} bytes is over the limit of {bytes_max}")]
     TooLarge {
-        /// Its length.
+        /// The length of the rejected payload or vote.
         bytes: usize,
-        /// The limit.
+        /// The largest length that is allowed.
         bytes_max: usize,
     },
     /// An entry was appended before any vote was saved.
@@ -113,8 +113,9 @@ pub enum LogError {
 }
 
 impl LogError {
-    /// Whether the contents of the log are proven wrong. Its directory has only Kelson's files, so a
-    /// segment with a foreign header has been damaged.
+    /// Returns true if the error proves that the log's contents are damaged. `Foreign` counts as
+    /// damage, because the log's directory holds only Kelson's files, so a segment with an
+    /// unrecognized header must have been corrupted.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(

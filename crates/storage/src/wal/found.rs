@@ -1,5 +1,6 @@
-//! A log that was read and checked, but not opened yet. Nothing has changed: an unfinished write at its
-//! end is still in place. A start decides from it whether the log may be used.
+//! A log that has been read and verified, but is not yet open for writing. No file has been
+//! modified at this stage, so a torn write at the end of the log is still in place. A starting
+//! member inspects the log in this form to decide whether it may use the log.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ pub struct LogSummary {
     pub segments: usize,
 }
 
-/// What [`Log::resume`](super::Log::resume) opens.
+/// A log that has been read and verified. [`Log::resume`](super::Log::resume) opens it for writing.
 pub struct FoundLog {
     pub(super) options: LogOptions,
     pub(super) disk: Arc<dyn Disk>,
@@ -32,23 +33,24 @@ pub struct FoundLog {
 }
 
 impl FoundLog {
-    /// Checks every record. The caller must hold the lock of the data directory. Blocks.
+    /// Reads the log and verifies every record. The caller must hold the lock of the data
+    /// directory. This call blocks.
     ///
     /// # Errors
-    /// Why the log cannot be used. It names the file and the position.
+    /// The log cannot be used. The error names the file and the position of the problem.
     pub fn read(options: LogOptions, disk: Arc<dyn Disk>) -> Result<Self, LogError> {
         options.validate()?;
         let accepted = accept(disk.as_ref(), &options)?;
         Ok(Self { options, disk, accepted })
     }
 
-    /// The directory from which it was read.
+    /// Returns the directory from which the log was read.
     #[must_use]
     pub fn dir(&self) -> &std::path::Path {
         &self.options.dir
     }
 
-    /// Its vote and its ends.
+    /// Returns the log's vote, purge mark, last entry and number of segments.
     #[must_use]
     pub fn summary(&self) -> LogSummary {
         let Some(AcceptedLog { log, .. }) = &self.accepted else { return LogSummary::default() };
@@ -60,7 +62,8 @@ impl FoundLog {
         }
     }
 
-    /// The entries after an index that are not purged. Blocks.
+    /// Returns an iterator over the entries after the index `after`, without purged entries. Each
+    /// step of the iterator blocks on a file read.
     pub fn entries_after(
         &self,
         after: u64,
@@ -82,10 +85,10 @@ impl FoundLog {
     }
 }
 
-/// The summary of [`FoundLog::read`] on the local file system.
+/// Verifies the log on the local file system with [`FoundLog::read`], and returns its summary.
 ///
 /// # Errors
-/// As there.
+/// Returns the same errors as [`FoundLog::read`].
 pub fn verify(options: &LogOptions) -> Result<LogSummary, LogError> {
     Ok(FoundLog::read(options.clone(), Arc::new(ReadOnlyDisk))?.summary())
 }

@@ -1,8 +1,8 @@
 //! The log's in-memory state: the newest entries (the tail) and the file positions of all others.
 //!
-//! One mutex guards it. [`super::Log`] changes it at once, so entries are readable when `append`
-//! returns, and the writer thread writes them later. Operation numbers tell which entries are in
-//! the files already. Nothing here does I/O.
+//! One mutex guards this state. [`super::Log`] updates the state immediately, so entries are
+//! readable when `append` returns, and the writer thread writes the entries later. Operations are
+//! numbered in order to track which entries are already in the files. This module does no I/O.
 
 use std::collections::VecDeque;
 
@@ -29,8 +29,9 @@ pub(super) enum LocationChange {
 /// Invariants:
 /// - An entry with an index in `(purged, last]` is in the tail, or a segment has its location.
 /// - The tail has no gaps, ends at `last`, and contains all entries that are not yet written.
-/// - Segments may have locations above `last`, or of truncated entries until the writer has
-///   written the truncation. Reads never use them, because they check `last` and the tail first.
+/// - Segments may hold locations above `last`, or locations of truncated entries until the writer
+///   has written the truncation. Reads never use these stale locations, because reads check `last`
+///   and the tail first.
 pub(super) struct Memory {
     tail: VecDeque<TailEntry>,
     tail_bytes: usize,
@@ -38,15 +39,18 @@ pub(super) struct Memory {
     pub(super) segments: VecDeque<Segment>,
     pub(super) purged: LogId,
     pub(super) last: LogId,
-    /// Highest committed ID that Raft reported. The writer records it from time to time.
+    /// The highest committed ID that Raft has reported. The writer adds this ID to the log from
+    /// time to time.
     pub(super) committed: LogId,
     pub(super) has_vote: bool,
     pub(super) closed: bool,
-    /// Number of the newest append or truncation, and of the newest one that is in the files.
+    /// The number of the newest append or truncation, and the number of the newest append or
+    /// truncation that has been written to the files.
     last_operation: u64,
     last_written_operation: u64,
-    /// Operation number and index of the truncations that are not in the files yet. Until they are,
-    /// earlier appends must not raise the durable index above the index of the truncation.
+    /// The operation number and the index of each truncation that is not yet in the files. Until a
+    /// truncation is written, earlier appends must not raise the durable index above the index of
+    /// that truncation.
     truncations: VecDeque<(u64, u64)>,
 }
 
@@ -54,7 +58,7 @@ pub(super) struct Memory {
 pub(super) enum EntrySource {
     /// Entries from the tail.
     Tail(Vec<Entry>),
-    /// Entries that one read from one file returns.
+    /// Entries that are no longer in memory, and that a single read of one segment file returns.
     File(FileRun),
 }
 
@@ -165,7 +169,8 @@ impl Memory {
         self.assert_invariants();
     }
 
-    /// Checks only the ends of the tail, so that it takes constant time.
+    /// Asserts the invariants of `Memory`. Only the two ends of the tail are checked, so that the
+    /// check takes constant time.
     fn assert_invariants(&self) {
         assert!(self.purged.index <= self.last.index, "the log ends at or after its purge mark");
         assert!(
@@ -186,8 +191,9 @@ impl Memory {
         self.truncations.iter().fold(last, |bound, &(_, index)| bound.min(index))
     }
 
-    /// Removes and returns the oldest segments without live entries. The active segment always
-    /// stays. `purged` is the mark on disk: the one here may belong to a purge that is only queued.
+    /// Removes and returns the oldest segments that have no live entries. The active segment always
+    /// stays. `purged` must be the purge mark that is on disk, because `self.purged` may come from
+    /// a purge that is still queued.
     pub(super) fn retire(&mut self, purged: u64) -> Vec<Segment> {
         let mut retired = Vec::new();
         while self.segments.len() > 1
@@ -230,7 +236,8 @@ impl Memory {
         self.segments.iter().filter_map(of_segment).sum()
     }
 
-    /// ID of an entry or of the purge mark. Index 0 has an ID too if nothing was purged.
+    /// Returns the ID of the entry or of the purge mark at `index`. If nothing was ever purged, the
+    /// purge mark is at index 0, so index 0 has an ID too.
     pub(super) fn id_at(&self, index: u64) -> Option<LogId> {
         if index == self.purged.index {
             return Some(self.purged);
@@ -265,8 +272,8 @@ impl Memory {
             if bytes > bytes_max && !locations.is_empty() {
                 break;
             }
-            // A truncation leaves void records between live ones. This check limits how many of
-            // them are read.
+            // A truncation leaves obsolete records between live records. This check limits how many
+            // bytes of obsolete records one read covers.
             let start = locations.first().map_or(location.position, |first| first.position);
             let span = (location.position - start) as usize + location.payload_bytes as usize;
             if span > bytes_max.saturating_mul(2) && !locations.is_empty() {
@@ -298,8 +305,8 @@ impl Memory {
         self.tail.get(usize::try_from(index.checked_sub(front)?).ok()?)
     }
 
-    /// Searches the newest segments first, because a truncated entry with the same index may be in
-    /// an older one.
+    /// Finds the segment and the position of the entry at `index`. The newest segments are searched
+    /// first, because an older segment may hold a truncated entry with the same index.
     fn location(&self, index: u64) -> Option<(&Segment, EntryLocation)> {
         self.segments.iter().rev().find_map(|segment| Some((segment, segment.location(index)?)))
     }

@@ -1,17 +1,18 @@
 //! The Raft log: a sequence of segment files, one writer thread, and one fdatasync per group of
 //! appends.
 //!
-//! Raft hands in entries and votes and is called back when they are durable. Checkpoints of the
-//! state wait on [`DurableIndex`]. The log treats payloads as opaque bytes, acknowledges nothing
-//! before its fdatasync (unless `fsync` is off), and refuses to open rather than repair entries
-//! that may have been acknowledged.
+//! Raft submits entries and votes, and receives a callback when they are durable. Checkpoints of
+//! the state wait on [`DurableIndex`]. The log treats payloads as opaque bytes, acknowledges
+//! nothing before its fdatasync (unless `fsync` is off), and refuses to open rather than repair
+//! entries that may have been acknowledged.
 //!
 //! Modules:
-//! - `options` has the settings and the lengths of segments, and `error` the refusals.
+//! - `options` defines the settings and the lengths of segments, and `error` defines the errors.
 //! - `memory` holds the newest entries and the file positions of all others.
 //! - `writer` owns the active segment, and `spare` prepares the next one.
-//! - `copy` syncs a second log beside this one.
-//! - `recovery` reads all segments when the log is opened, and `found` is the log in between.
+//! - `copy` syncs a second log in parallel with this log.
+//! - `recovery` reads all segments when the log is opened, and `found` represents a log that has
+//!   been read but is not yet open for writing.
 //! - `record` and `segment` encode and decode the format of docs/internals/STORAGE_FORMAT.md.
 //! - `dump` prints the records for people and tools.
 //! - `disk` is the trait that tests replace, and `sim` is an in-memory disk that can lose power.
@@ -20,7 +21,8 @@
 //! - Entries are readable when `append` returns, and callbacks run in the order of the calls.
 //! - A callback gets `Ok` only after the fdatasync of its operation and of all earlier ones.
 //! - Indexes begin at 1 and have no gap above the purge mark. Terms never decrease.
-//! - The file name of a segment becomes durable only after its header, the vote and the purge mark.
+//! - The file name of a segment becomes durable only after the segment's header, the vote and the
+//!   purge mark are durable in that file.
 
 mod copy;
 mod disk;
@@ -79,7 +81,7 @@ pub struct Entry {
 
 /// Result of opening a log.
 pub struct OpenedLog {
-    /// The handle.
+    /// The handle to the open log.
     pub log: Log,
     /// The last vote that was saved. `None` only in a new log.
     pub vote: Option<Bytes>,
@@ -91,9 +93,9 @@ pub struct OpenedLog {
     pub committed_hint: Option<LogId>,
 }
 
-/// Callback of one operation. The writer thread calls it once; if the operation is refused, the
-/// calling thread does so at once. It must be quick and must not panic, because the next group of
-/// operations waits for it.
+/// The completion callback of one operation. The writer thread calls it exactly once, unless the
+/// operation is rejected, in which case the submitting thread calls it immediately. The callback
+/// must be quick and must not panic, because the next batch of operations waits for it.
 pub type DoneCallback = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
 /// State that the threads and all handles share.
@@ -114,7 +116,8 @@ pub struct Log(Arc<Handle>);
 
 struct Handle {
     shared: Arc<LogShared>,
-    /// Unbounded, because Raft waits for the callbacks and its proposer limits the bytes in flight.
+    /// The queue of operations for the writer thread. The queue can be unbounded, because Raft
+    /// waits for the callbacks and its proposer limits the bytes in flight.
     sender: Sender<Operation>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -136,7 +139,8 @@ impl Log {
         Log::resume(FoundLog::read(options, disk)?)
     }
 
-    /// Opens a log that was read before, and creates it if there is none.
+    /// Opens for writing a log that [`FoundLog::read`] has read, or creates a new log if none was
+    /// found.
     ///
     /// # Errors
     /// A file cannot be written.
@@ -183,10 +187,11 @@ impl Log {
         Ok(OpenedLog { log, vote, purged, last, committed_hint })
     }
 
-    /// Makes each later operation wait for this copy, too. Call it at most once.
+    /// Registers a second log. Every later operation completes only after `copy` has been synced as
+    /// well. Call this method at most once.
     ///
     /// # Errors
-    /// Its thread cannot be started.
+    /// The thread that syncs the copy cannot be started.
     pub fn keep_copy(&self, copy: Arc<dyn LogCopy>) -> Result<(), LogError> {
         let shared = &self.0.shared;
         let syncer = CopySyncer::start(copy);
@@ -195,7 +200,8 @@ impl Log {
         Ok(())
     }
 
-    /// Whether operations wait for a copy.
+    /// Returns true if operations currently wait for a second log to be synced; see
+    /// [`Log::keep_copy`].
     pub fn has_copy(&self) -> bool {
         self.0.shared.copy.get().is_some_and(|syncer| syncer.copy.is_kept())
     }
@@ -221,8 +227,8 @@ impl Log {
             memory.append(&entries)
         };
         match result {
-            // Sent under the lock, so that the writer sees operations in the order in which memory
-            // changed.
+            // Send while the lock is held, so that the writer receives operations in the order in
+            // which they changed the in-memory state.
             Ok(number) => self.send(Operation::Append { entries, number, done }),
             Err(error) => {
                 drop(memory);
@@ -255,7 +261,7 @@ impl Log {
     /// later.
     ///
     /// The durable index is lowered at once as well. Otherwise a new entry would count as durable
-    /// because the removed entry with the same index was.
+    /// merely because the removed entry with the same index had been durable.
     ///
     /// # Errors
     /// `done` gets `Purged` if `index` is below the purge mark, or `Closed`.
@@ -289,7 +295,8 @@ impl Log {
         self.send(Operation::Purge { upto, done });
     }
 
-    /// Like [`Log::hint_committed`] for an entry that was appended before, but with a write of its own.
+    /// Durably records that the previously appended entry `id` is committed. Unlike
+    /// [`Log::hint_committed`], this method causes a write of its own.
     pub fn save_committed(&self, id: LogId, done: DoneCallback) {
         let memory = self.0.shared.memory.lock();
         if memory.closed {
@@ -299,8 +306,8 @@ impl Log {
         self.send(Operation::Committed { id, done });
     }
 
-    /// Records an entry ID that is known to be committed. This causes no write of its own: a later
-    /// append includes it, and the next start returns it as [`OpenedLog::committed_hint`].
+    /// Notes that the entry `id` is committed, without causing a write. A later append stores the
+    /// hint, and the next start returns it as [`OpenedLog::committed_hint`].
     pub fn hint_committed(&self, id: LogId) {
         let mut memory = self.0.shared.memory.lock();
         memory.committed = memory.committed.max(id);
@@ -326,12 +333,14 @@ impl Log {
         self.0.shared.memory.lock().id_at(index)
     }
 
-    /// The index up to which a purge leaves at least `bytes` of entries in the files.
+    /// Returns the index up to which the log can be purged while at least `bytes` of entries remain
+    /// in the segment files.
     pub fn index_keeping(&self, bytes: u64) -> u64 {
         self.0.shared.memory.lock().index_keeping(bytes)
     }
 
-    /// About the size of the written entries after this index.
+    /// Returns the approximate size of the entries after `index` that have been written to the
+    /// segment files.
     pub fn bytes_after(&self, index: u64) -> u64 {
         self.0.shared.memory.lock().bytes_after(index)
     }
@@ -341,8 +350,8 @@ impl Log {
         self.0.shared.durable.clone()
     }
 
-    /// False if the last attempt to prepare another segment failed. Client writes must then be
-    /// refused with NOSPACE. Votes and Raft's own entries still have space for a while.
+    /// Returns false if the last attempt to prepare another segment failed. Client writes must then
+    /// be refused with NOSPACE, while votes and Raft's own entries still have space for a while.
     pub fn can_grow(&self) -> bool {
         self.0.shared.spares.can_grow()
     }
@@ -362,8 +371,8 @@ impl Log {
         self.0.shared.counters.fsyncs.read()
     }
 
-    /// Blocks until the helper thread is idle. Simulations need this, because they control when
-    /// anything happens.
+    /// Blocks until the thread that prepares spare segments is idle. Simulations call this to keep
+    /// the order of events deterministic.
     pub fn wait_until_idle(&self) {
         self.0.shared.spares.wait_until_idle();
     }
@@ -375,8 +384,8 @@ impl Log {
     }
 
     fn send(&self, operation: Operation) {
-        // The writer exits only after it has set `closed`, and the caller holds the lock that
-        // guards `closed`.
+        // The send cannot fail: the writer exits only after it has set `closed`, and the caller
+        // holds the lock that guards `closed`.
         let sent = self.0.sender.send(operation);
         assert!(sent.is_ok(), "the writer of an open log is running");
     }

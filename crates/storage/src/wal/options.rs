@@ -9,12 +9,15 @@ use super::record::{RECORD_HEADER, record_bytes};
 pub(super) const HEAD_BYTES: usize = 4096;
 /// Largest segment that can be configured or opened. File positions are stored in 32 bits.
 pub(super) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
-/// Smallest segment: it holds the first block, the reserve and a few records.
+/// The smallest allowed segment length. It leaves room for the first block, the space reserved for
+/// votes, and a few records.
 const SEGMENT_BYTES_MIN: u64 = 16 << 10;
-/// The first segment is short, because the member waits while it is filled with zeros.
+/// The length of a log's first segment. The first segment is short, because the starting member
+/// waits while the segment is filled with zeros.
 const FIRST_SEGMENT_BYTES: u64 = 4 << 20;
-/// On a small volume, the length of a segment is the size of the volume divided by this. Two or
-/// three segments exist most of the time. On larger volumes, segments have the configured length.
+/// A segment is no longer than the size of the volume divided by this number, because two or three
+/// segments exist most of the time. The limit affects only small volumes; on larger volumes,
+/// segments have the configured length.
 const VOLUME_PART: u64 = 32;
 /// Lower limit for segments that [`VOLUME_PART`] shortens. Unit: bytes.
 const SMALL_SEGMENT_BYTES: u64 = 4 << 20;
@@ -28,11 +31,11 @@ pub struct LogOptions {
     pub dir: PathBuf,
     /// Length of a segment, a multiple of 4096 from 16 KiB to 1 GiB. Unit: bytes.
     pub segment_bytes: u64,
-    /// Length that a segment may have if one entry needs it, up to 1 GiB. Below `segment_bytes`, it
-    /// has no effect. Unit: bytes.
+    /// The length to which a segment may be extended when a single entry needs the space, at most 1
+    /// GiB. A value below `segment_bytes` has no effect. Unit: bytes.
     pub longest_segment_bytes: u64,
-    /// Size of the file system. On a small one, segments are shorter unless an entry needs more.
-    /// Unit: bytes.
+    /// The size of the file system. On a small file system, segments are shorter than
+    /// `segment_bytes` unless an entry needs the space. Unit: bytes.
     pub volume_bytes: u64,
     /// Payload bytes of the newest entries that are kept in memory. Unit: bytes.
     pub tail_bytes: usize,
@@ -67,7 +70,8 @@ impl LogOptions {
         (self.segment_bytes / 8).min(RESERVE_BYTES_MAX)
     }
 
-    /// Length of a segment that no large entry forces to be longer.
+    /// Returns the normal length of a segment on this volume. Only a large entry makes a segment
+    /// longer.
     pub(super) fn usual_segment_bytes(&self) -> u64 {
         let part = (self.volume_bytes / VOLUME_PART).max(SMALL_SEGMENT_BYTES);
         self.segment_bytes.min(part / 4096 * 4096)

@@ -1,7 +1,7 @@
 //! Reads entries: the newest from memory, older ones from their segment.
 //!
-//! Every record from a file is checked, and entries that fail are never returned. The log's mutex
-//! is held only to look up positions, not during file reads.
+//! Every record read from a file is verified, and an entry that fails verification is never
+//! returned. The log's mutex is held only to look up positions, not during file reads.
 
 use bytes::Bytes;
 
@@ -37,8 +37,8 @@ impl Log {
             }
             let more = match self.read_once(next, to_exclusive, left) {
                 Ok(more) => more,
-                // A concurrent purge removed the next entries. Those read before it are still
-                // valid.
+                // A concurrent purge removed the next entries. The entries read before the purge
+                // are still valid.
                 Err(LogError::Purged { .. }) if !entries.is_empty() => return Ok(entries),
                 Err(error) => return Err(error),
             };
@@ -72,8 +72,9 @@ impl Log {
         }
     }
 
-    /// A concurrent purge may have recycled the file during the read. The bad bytes are then no
-    /// damage.
+    /// Replaces a read error with `Purged` if the entry at `index` has been purged in the meantime.
+    /// A concurrent purge may recycle the file during the read, and invalid bytes are then not a
+    /// sign of damage.
     fn purged_or(&self, index: u64, error: LogError) -> LogError {
         let purged = self.purged();
         if index <= purged.index { LogError::Purged { index, purged } } else { error }

@@ -8,7 +8,8 @@ use crate::base::types::LogId;
 /// Length of a record header; the payload follows.
 pub(super) const RECORD_HEADER: usize = 32;
 
-/// Records start at multiples of this offset, so recovery need not search every byte for one.
+/// Records start at multiples of this many bytes, so recovery need not look for a record at every
+/// byte.
 pub(super) const ALIGN: usize = 8;
 
 /// Type of a record. The numbers are stored on disk: never change or reuse one.
@@ -19,7 +20,7 @@ pub(super) enum RecordType {
     Entry = 1,
     /// The current vote, opaque bytes of the raft crate.
     Vote = 2,
-    /// All entries after `index` are void.
+    /// All entries after the record's `index` were removed by a truncation.
     TruncateAfter = 3,
     /// All entries up to (term, index) are no longer needed.
     Purge = 4,
@@ -45,9 +46,9 @@ impl RecordType {
 
 /// Initial value of all checksums in one segment.
 ///
-/// It depends on the segment number and the member. So stale bytes in a recycled file, or bytes
-/// from another member's log, never pass as valid records, and a client cannot forge a record
-/// inside a value.
+/// The seed depends on the segment number and on the member's identity. Stale bytes in a recycled
+/// file and bytes from another member's log therefore never pass as valid records, and a client
+/// cannot forge a record inside a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChecksumSeed(u32);
 
@@ -62,7 +63,8 @@ impl ChecksumSeed {
 pub(super) struct Record<'a> {
     /// The raw type byte, because a newer version may have written a type that this version lacks.
     pub(super) type_byte: u8,
-    /// Payload kind of the raft crate; 0 in records that are not entries.
+    /// The payload kind, as defined by the raft crate. The kind is 0 in records that are not
+    /// entries.
     pub(super) kind: u8,
     /// Offset in the segment at which the write of this record began. Everything before that offset
     /// was durable when this record was written.

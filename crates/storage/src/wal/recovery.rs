@@ -1,5 +1,5 @@
-//! Reads all segments when a log is opened, then continues the log, cuts off an unfinished write,
-//! or refuses.
+//! Log recovery. When a log is opened, this module reads all segments, and then either continues
+//! the log, cuts off an unfinished write at its end, or refuses to open it.
 //!
 //! Only data that cannot have been acknowledged is cut off; any other damage is refused. A bad
 //! record counts as an unfinished (torn) write only in the last segment, and only if all valid
@@ -45,14 +45,14 @@ pub(super) struct RecoveredLog {
 /// A log whose segments were all read and accepted. No byte has changed yet.
 pub(super) struct AcceptedLog {
     pub(super) log: RecoveredLog,
-    /// The offset and the bytes of the last write, which may not be durable.
+    /// The offset and the bytes of the last write to the log, which may not be durable yet.
     last_write: (usize, Vec<u8>),
-    /// The chunks after the last record that have bytes of an unfinished write.
+    /// The byte ranges after the last valid record that contain remains of an unfinished write.
     torn: Vec<Range<usize>>,
     has_unfinished: bool,
 }
 
-/// Reads the directory of the log, and changes nothing. Returns `None` if there is no log.
+/// Reads and verifies all segments without modifying any file. Returns `None` if there is no log.
 pub(super) fn accept(
     disk: &dyn Disk,
     options: &LogOptions,
@@ -92,7 +92,8 @@ pub(super) fn accept(
     Ok(Some(AcceptedLog { log, last_write, torn, has_unfinished }))
 }
 
-/// Prepares an accepted log for writing. Without one, creates the directory and the first segment.
+/// Prepares an accepted log for writing. If `accepted` is `None`, creates the directory and the
+/// first segment instead.
 pub(super) fn resume(
     disk: &dyn Disk,
     options: &LogOptions,
@@ -116,7 +117,8 @@ pub(super) fn resume(
     Ok(accepted.log)
 }
 
-/// Returns the numbers of all segments in order. Refuses a gap and `.wal` files with other names.
+/// Returns the numbers of all segments in ascending order. Fails if the numbers have a gap, or if a
+/// `.wal` file is not named like a segment.
 pub(super) fn segment_numbers(dir: &Path, names: &[String]) -> Result<Vec<u64>, LogError> {
     let mut numbers = BTreeSet::new();
     for name in names.iter().filter(|name| name.ends_with(".wal") && !is_foreign(name)) {
@@ -216,8 +218,8 @@ fn scan(
     Ok(SegmentEnd { position, last_write, closed, torn })
 }
 
-/// Searches for valid records after `position`. Of the record whose write began last, returns its
-/// offset and the offset at which that write began.
+/// Searches for valid records after `position`, and picks the record whose write began last.
+/// Returns the offset of that record and the offset at which its write began.
 fn find_record(bytes: &[u8], position: usize, seed: ChecksumSeed) -> Option<(usize, u32)> {
     let mut at = position + ALIGN;
     let mut latest: Option<(usize, u32)> = None;
@@ -237,14 +239,14 @@ fn find_record(bytes: &[u8], position: usize, seed: ChecksumSeed) -> Option<(usi
 
 /// Makes the log that was just read durable, before anything relies on it.
 ///
-/// The previous process may have ended between a write and its fdatasync, or because an fdatasync
+/// The previous process may have exited between a write and its fdatasync, or because an fdatasync
 /// failed. In both cases the page cache still returns the bytes. After a failed fdatasync the
-/// kernel may have marked the pages clean, so a later fdatasync would not write them. Therefore the
-/// last write is repeated; everything before it had been synced. Only a process with `fsync` off
-/// has synced nothing, so all segments are synced here.
+/// kernel may have marked the pages clean, so a later fdatasync would not write them. This function
+/// therefore repeats the last write. Everything before that write had been synced, unless the
+/// previous process ran with `fsync` off; to cover that case, all segments are synced here.
 ///
-/// The directory is synced as well, because file names may be just as new, and because segments are
-/// removed when a purge record is found.
+/// The directory is synced as well, because the names of the segments may not be durable either,
+/// and because segments are removed when a purge record is found.
 fn make_durable(
     disk: &dyn Disk,
     options: &LogOptions,
@@ -266,15 +268,16 @@ fn make_durable(
     disk.sync_dir(&options.dir).map_err(|error| LogError::io("sync", &options.dir, error))
 }
 
-/// The chunks from `position` on that are not zero.
+/// Returns the byte ranges from `position` onward, in steps of `WIPE_STEP_BYTES`, that contain any
+/// nonzero byte.
 fn written_after(bytes: &[u8], position: usize) -> Vec<Range<usize>> {
     let starts = (position..bytes.len()).step_by(WIPE_STEP_BYTES);
     let chunks = starts.map(|start| start..bytes.len().min(start + WIPE_STEP_BYTES));
     chunks.filter(|chunk| bytes[chunk.clone()].iter().any(|&byte| byte != 0)).collect()
 }
 
-/// Zeroes what an unfinished write has left. Otherwise complete records of it could follow new,
-/// shorter records, and the next recovery would accept them.
+/// Overwrites the remains of an unfinished write with zeros. Otherwise complete records from that
+/// write could end up following new, shorter records, and the next recovery would accept them.
 fn wipe(active: &ActiveSegment, path: &Path, torn: &[Range<usize>]) -> Result<(), LogError> {
     let zeros = vec![0; WIPE_STEP_BYTES];
     for chunk in torn {
@@ -292,11 +295,11 @@ fn wipe(active: &ActiveSegment, path: &Path, torn: &[Range<usize>]) -> Result<()
 #[derive(Default)]
 struct Replay {
     segments: VecDeque<Segment>,
-    /// Entries up to this index are missing from the files. In the end, the purge mark must cover
-    /// them.
+    /// Entries up to this index are missing from the files. Once all records are read, the purge
+    /// mark must be at or above this index.
     missing_up_to: u64,
-    /// Last entry so far. Its term is 0 while unknown: at `missing_up_to`, until a purge record
-    /// gives the term.
+    /// The ID of the last entry read so far. While its index equals `missing_up_to`, its term is
+    /// unknown and is set to 0, until a purge record supplies the term.
     last: LogId,
     purged: LogId,
     vote: Option<Bytes>,
@@ -393,7 +396,7 @@ impl Replay {
         }
     }
 
-    /// Checks that are only possible after all records were read.
+    /// Performs the checks that are possible only after all records have been read.
     fn check(&self, dir: &Path, oldest: u64) -> Result<(), LogError> {
         if self.purged.index < self.missing_up_to {
             let file = segment_path(dir, oldest.saturating_sub(1));

@@ -18,8 +18,8 @@ pub(super) const VERSION: u32 = 1;
 pub(super) const SEGMENT_HEADER: usize = 64;
 /// Limit for spare segments that are kept for reuse. Further purged segments are removed.
 pub(super) const SPARES_MAX: usize = 3;
-/// Name of a file that is still being filled with zeros. After a crash it is useless and is
-/// removed.
+/// The name of a segment file while it is being filled with zeros. A file with this name that
+/// survives a crash is useless and is removed.
 pub(super) const UNFINISHED_NAME: &str = "unfinished.tmp";
 
 /// The 64 bytes at the start of a segment.
@@ -59,7 +59,8 @@ impl SegmentHeader {
             return Err(LogError::corrupt(path, bytes.len(), "the segment header is cut off"));
         };
         let version = u32_at(bytes, 8);
-        // If the checksum fits today's version, a bit of that number has flipped.
+        // If the checksum matches once the current version is substituted, the version field is
+        // corrupt, and the segment is not from a newer version.
         let as_today = [&bytes[..8], &VERSION.to_le_bytes()[..], &bytes[12..60]].concat();
         if version != VERSION && u32_at(bytes, 60) != crc32c::crc32c(&as_today) {
             return Err(LogError::NewerVersion { file: path.to_owned(), version });
@@ -85,7 +86,8 @@ pub(super) fn segment_path(dir: &Path, sequence: u64) -> PathBuf {
     dir.join(format!("{sequence:016x}.wal"))
 }
 
-/// Name of a spare segment. It contains zeros, or the stale bytes of a purged segment.
+/// Returns the file name of a spare segment. A spare contains zeros, or the stale bytes of a purged
+/// segment.
 pub(super) fn spare_name(number: usize) -> String {
     format!("spare-{number}.next")
 }

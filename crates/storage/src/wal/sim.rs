@@ -16,10 +16,11 @@ use super::disk::{Disk, LogFile};
 
 const PAGE: u64 = 4096;
 
-/// A call that changed something. Calls are recorded in the order of execution.
+/// A call that modified the simulated disk. Calls are recorded in the order of execution.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskCall {
-    /// A file was created or emptied. Later calls refer to it by this number.
+    /// A file was created or truncated. Holds the file's path, and the number by which later calls
+    /// refer to the file.
     Create(PathBuf, usize),
     /// Bytes were written: file number, offset, bytes.
     Write(usize, u64, Vec<u8>),
@@ -66,11 +67,11 @@ struct SimState {
     names: BTreeMap<PathBuf, usize>,
     calls: Vec<DiskCall>,
     faults: Faults,
-    /// Files and names before the recorded calls, all of them durable.
+    /// The files and names that existed before the first recorded call. All of them are durable.
     base: Option<Box<DurableFiles>>,
 }
 
-/// The bytes of all files by number, and the number of each path.
+/// The contents of all files, indexed by file number, and the file number of each path.
 type DurableFiles = (Vec<Vec<u8>>, BTreeMap<PathBuf, usize>);
 
 /// An in-memory disk. Clones share its contents.
@@ -130,13 +131,14 @@ impl SimDisk {
         SimDisk(Arc::new(Mutex::new(SimState { files, names, ..SimState::default() })))
     }
 
-    /// The disk after these calls and a power cut, if it was empty before them.
+    /// Returns the disk that results from running `calls` on an empty disk and then cutting the
+    /// power.
     pub fn after(calls: &[DiskCall], crash: Crash) -> SimDisk {
         CrashImage::default().after(calls, crash)
     }
 
-    /// The disk after the process was killed at the end of these calls. All written data is
-    /// readable, but a later power cut can still lose what was not synced.
+    /// Returns the disk that results from running `calls` and then killing the process. All written
+    /// data is readable, but a later power cut can still lose data that was not synced.
     pub fn killed(calls: &[DiskCall]) -> SimDisk {
         let mut state = SimState { calls: calls.to_vec(), ..SimState::default() };
         for call in calls {
@@ -152,7 +154,7 @@ impl SimDisk {
         SimDisk(Arc::new(Mutex::new(state)))
     }
 
-    /// The disk after its first `calls` recorded calls and a power cut.
+    /// Returns the disk that results from cutting the power after the first `calls` recorded calls.
     pub fn cut(&self, calls: usize, crash: Crash) -> SimDisk {
         let state = self.0.lock();
         let (durable, names) = state.base.as_deref().cloned().unwrap_or_default();
@@ -162,7 +164,7 @@ impl SimDisk {
     }
 }
 
-/// The durable files and names, and the changes that are only in the cache.
+/// The durable files and names, and the changes that exist only in the simulated page cache.
 #[derive(Default)]
 struct CrashImage {
     durable: Vec<Vec<u8>>,

@@ -15,8 +15,9 @@ use parking_lot::{Condvar, Mutex};
 use super::disk::{Disk, LogFile, write_all};
 use super::segment::{SPARES_MAX, Segment, UNFINISHED_NAME, spare_name};
 
-/// Zeros written between two syncs. The step is small, so that the writer's fdatasync does not wait
-/// long for the disk. Once the writer waits for the spare itself, one sync covers the rest.
+/// The number of zero bytes written between two syncs while a spare is filled. The step is small,
+/// so that the log writer's own fdatasync does not wait long for the disk. Once the log writer is
+/// waiting for this spare, the rest is covered by a single sync.
 const FILL_STEP_BYTES: usize = 1 << 20;
 
 /// Pause after a failed attempt to create or remove a file. The usual cause is a full disk.
@@ -24,7 +25,7 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// A file that is ready to become the next segment.
 pub(super) struct Spare {
-    /// Its path until it becomes a segment.
+    /// The path of the file until it is renamed to become a segment.
     pub(super) path: PathBuf,
     pub(super) file: Arc<dyn LogFile>,
     pub(super) bytes: u64,
@@ -32,18 +33,19 @@ pub(super) struct Spare {
 
 #[derive(Default)]
 struct SparesState {
-    /// Usually at most [`SPARES_MAX`]. A new file is filled only if there is no spare; more spares
-    /// come only from purged segments. So a log that is purged as fast as it grows never fills a
-    /// new file.
+    /// The spares that are ready for use, usually at most [`SPARES_MAX`]. A new file is filled only
+    /// if there is no spare, and further spares come only from purged segments. A log that is
+    /// purged as fast as it grows therefore never fills a new file.
     ready: VecDeque<Spare>,
-    /// Purged segments, oldest first. Limited by the number of segments that existed.
+    /// The purged segments that wait to be recycled or removed, oldest first. The queue is bounded
+    /// by the number of segments that existed.
     retired: VecDeque<Segment>,
     /// Path of a spare that the writer has taken but not yet renamed.
     taken: Option<PathBuf>,
-    /// Length that the writer waits for if an entry needs a longer segment than usual, otherwise 0.
-    /// Unit: bytes.
+    /// The length of the spare that the writer waits for when an entry needs a longer segment than
+    /// usual, and 0 otherwise. Unit: bytes.
     long_bytes: u64,
-    /// The writer has found no spare, and waits for one.
+    /// True while the writer waits for a spare because none was ready.
     is_awaited: bool,
     failed: bool,
     stop: bool,
@@ -69,8 +71,8 @@ impl SparesState {
         if self.ready.len() >= SPARES_MAX && !self.lacks_long_spare() {
             return None;
         }
-        // One name more than the limit, because a spare that the writer has taken keeps its name
-        // for a moment.
+        // There is one more name than the limit of spares, because a spare that the writer has
+        // taken keeps its name until the writer renames it.
         let mut names = (0..=SPARES_MAX).map(|number| dir.join(spare_name(number)));
         names.find(|name| {
             self.taken.as_ref() != Some(name) && !self.ready.iter().any(|spare| spare.path == *name)
@@ -116,12 +118,13 @@ impl Spares {
         Some(spare)
     }
 
-    /// Called after the spare got its segment name, so that the old name can be reused.
+    /// Records that the writer has renamed the spare it took, so that the spare's old name can be
+    /// reused.
     pub(super) fn renamed(&self) {
         self.state.lock().taken = None;
     }
 
-    /// Adds purged segments, oldest first.
+    /// Queues purged segments, oldest first, to be recycled or removed by the helper thread.
     pub(super) fn retire(&self, segments: Vec<Segment>) {
         if !segments.is_empty() {
             self.state.lock().retired.extend(segments);
@@ -129,7 +132,7 @@ impl Spares {
         }
     }
 
-    /// False if there is no spare and the last attempt to create one failed.
+    /// Returns false if there is no spare and the last attempt to create a spare failed.
     pub(super) fn can_grow(&self) -> bool {
         let state = self.state.lock();
         !state.ready.is_empty() || !state.failed
@@ -179,7 +182,8 @@ impl Spares {
         }
     }
 
-    /// Does one piece of work. `missing_bytes` is the length of a missing spare.
+    /// Recycles or removes one purged segment, or else creates one spare. `missing_bytes` is the
+    /// length of the spare that is needed, if any.
     fn step(&self, retired: Option<Segment>, name: Option<PathBuf>, missing_bytes: Option<u64>) {
         let is_usual = missing_bytes.is_none_or(|bytes| bytes == self.usual_bytes);
         let result = match (&retired, name, missing_bytes) {
@@ -207,7 +211,8 @@ impl Spares {
                     tracing::warn!(%error, dir = %self.dir.display(), "prepare a log segment");
                 }
                 state.failed = true;
-                // Put back at the front: removing a newer segment first could leave a gap.
+                // Put the segment back at the front, because removing a newer segment first could
+                // leave a gap in the segment numbers.
                 if let Some(segment) = retired {
                     state.retired.push_front(segment);
                 }
@@ -244,15 +249,16 @@ impl Spares {
             Ok(Spare { path: name, file, bytes })
         });
         if made.is_err() {
-            // Frees the blocks, because a partly filled spare must not keep a full disk full.
+            // Remove the partly filled file, so that its blocks do not keep a full disk full.
             let _ = self.disk.remove(&unfinished);
         }
         made
     }
 
-    /// Reuses a spare of an earlier run, or removes it if it has another length or if there are
-    /// enough. A crash while the writer begins a segment can leave one too many. With all names in
-    /// use, no longer spare could be made for a large entry.
+    /// Reuses a spare left by an earlier run, or removes the spare if it has the wrong length or if
+    /// there are enough spares already. A crash while the writer begins a segment can leave one
+    /// spare too many. If that spare were kept, all names would be in use, and a longer spare for a
+    /// large entry could not be created.
     pub(super) fn adopt(&self, path: PathBuf) -> io::Result<()> {
         let file = self.disk.open(&path)?;
         let bytes = file.size()?;

@@ -10,13 +10,13 @@ use crate::base::times::AtomicHistogram;
 pub struct LogStats {
     /// Finished fdatasync calls of the writer.
     pub fsyncs: u64,
-    /// Total duration of these calls. Unit: seconds.
+    /// The total duration of the writer's fdatasync calls. Unit: seconds.
     pub fsync_seconds: f64,
     /// Bytes of records written, headers and padding included.
     pub bytes_written: u64,
-    /// Records written.
+    /// The number of records written.
     pub records: u64,
-    /// Segments begun.
+    /// The number of segments that the writer has started.
     pub segments: u64,
 }
 

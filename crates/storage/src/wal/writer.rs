@@ -1,9 +1,9 @@
 //! The writer thread. While the log is open, only this thread writes and syncs segments.
 //!
-//! It collects the waiting operations, encodes them into one buffer, writes and syncs once,
-//! publishes the durable index, and runs the callbacks in order. A failed write or fdatasync ends
-//! the process: after a failed fdatasync the contents of the disk are unknown, and a second call
-//! may report success although data is lost.
+//! The writer performs group commit: it collects the waiting operations, encodes them into one
+//! buffer, writes and syncs once, publishes the durable index, and runs the callbacks in order. A
+//! failed write or fdatasync ends the process: after a failed fdatasync the contents of the disk
+//! are unknown, and a retry may report success although data is lost.
 
 use std::collections::VecDeque;
 use std::io;
@@ -27,21 +27,23 @@ use super::segment::{
 use super::spare::{Spare, fill};
 use super::{DoneCallback, Entry, LogError, LogOptions, LogShared};
 
-/// A longer sync is logged. Source: etcd.
+/// An fdatasync that takes longer than this is logged as slow. etcd uses the same threshold.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
-/// Limit for one write, which one record may exceed. With syncs of 300 ms, it allows 50 MiB/s.
+/// The size limit for one write, which a single large record may exceed. Even if each fdatasync
+/// takes 300 ms, this limit allows 50 MiB/s.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
-/// A page of the kernel's cache.
+/// The size of a page in the kernel's page cache.
 const PAGE_BYTES: u64 = 4096;
 
-/// Largest vote. The header, the vote and the purge mark must fit into the first block of a
-/// segment.
+/// The maximum size of a vote. The segment header, the vote and the purge mark must all fit into
+/// the first block of a segment.
 pub(super) const VOTE_BYTES_MAX: usize = 1024;
 const _: () = assert!(SEGMENT_HEADER + 3 * RECORD_HEADER + VOTE_BYTES_MAX <= HEAD_BYTES);
 
-/// Operations that callers send to the writer. Callers limit how many there are by waiting for the
-/// callbacks. `number` counts appends and truncations.
+/// An operation that a caller sends to the writer thread. Callers bound the number of queued
+/// operations by waiting for the callbacks. `number` is the sequence number of an append or a
+/// truncation.
 pub(super) enum Operation {
     Append { entries: Vec<Entry>, number: u64, done: DoneCallback },
     Vote { vote: Bytes, done: DoneCallback },
@@ -64,7 +66,8 @@ pub(super) struct ActiveSegment {
 pub(super) struct LogWriter {
     shared: Arc<LogShared>,
     receiver: Receiver<Operation>,
-    /// Operations that wait for a new segment while votes and purges are written ahead of them.
+    /// Operations that are postponed until a new segment is available. Votes and purges are written
+    /// ahead of them.
     deferred: VecDeque<Operation>,
     active: ActiveSegment,
     vote: Option<Bytes>,
@@ -73,8 +76,8 @@ pub(super) struct LogWriter {
     committed: LogId,
     /// Number of the newest append or truncation that is completely encoded.
     last_operation: u64,
-    /// The encoded records of the next write, their number, what they change, and the callbacks
-    /// that wait for them.
+    /// The next write: its encoded records, the number of those records, the entry positions that
+    /// they change, and the callbacks to run afterwards.
     buffer: Vec<u8>,
     records: u64,
     location_changes: Vec<LocationChange>,
@@ -226,8 +229,9 @@ impl LogWriter {
         self.records += 1;
     }
 
-    /// Whether a record fits after the buffered ones. Entries leave a reserve, so that votes can
-    /// still be written when the disk is full. All records leave space for the close record.
+    /// Returns true if a record fits into the active segment after the buffered records. Entries
+    /// must leave a reserve free, so that votes can still be written when the disk is full. All
+    /// records must leave space for the close record.
     fn fits(&self, payload: usize, is_entry: bool) -> bool {
         let reserved = if is_entry {
             self.shared.options.reserve_bytes() + RECORD_HEADER as u64
@@ -246,8 +250,8 @@ impl LogWriter {
         }
         let mut memory = self.shared.memory.lock();
         memory.mark_written(self.last_operation, &self.location_changes);
-        // Published under the lock. A concurrent truncation lowers the index, and this must not
-        // raise it again.
+        // Publish while the lock is held. A concurrent truncation lowers the durable index, and
+        // this call must not raise it again.
         self.shared.publisher.publish(memory.durable_index(self.last.index));
         let retired =
             if self.purge_pending { memory.retire(self.purged.index) } else { Vec::new() };
@@ -301,7 +305,8 @@ impl LogWriter {
         }
     }
 
-    /// Adds the commit hint to a write that happens anyway.
+    /// Adds the commit hint to the buffer if it has advanced, so that the hint is stored by a write
+    /// that happens anyway.
     fn stage_committed(&mut self) {
         let committed = self.shared.memory.lock().committed;
         if committed > self.committed && committed <= self.last && self.fits(0, true) {
@@ -335,8 +340,8 @@ impl LogWriter {
         };
         let (first_block, position) = first_block(&header, self.vote.as_deref(), self.purged);
         or_abort("begin", &path, write_all(spare.file.as_ref(), &first_block, 0));
-        // The header is durable before the segment gets its name, so a segment with a bad header is
-        // always damaged.
+        // Make the header durable before the segment gets its name. A segment with an invalid
+        // header is then always a sign of damage, never of a crash.
         or_abort("fdatasync", &path, spare.file.sync_data());
         or_abort("rename", &path, disk.rename(&spare.path, &path));
         or_abort("sync the directory of", &path, disk.sync_dir(dir));
@@ -380,7 +385,8 @@ impl LogWriter {
                 self.encode((RecordType::Vote, 0), LogId::default(), &vote);
                 self.staged_vote(vote, done);
             }
-            // Applying waits for it, and a later entry may free space.
+            // Write the commit record into the reserve too. Applying entries waits for this record,
+            // and a later entry may free disk space once it is applied.
             Operation::Committed { id, done } if id <= self.last && self.fits(0, false) => {
                 self.encode((RecordType::Committed, 0), id, &[]);
                 self.callbacks.push(done);
@@ -431,7 +437,7 @@ fn first_block(header: &SegmentHeader, vote: Option<&[u8]>, purged: LogId) -> (V
         encode(&mut first_block, header.seed(), batch, (RecordType::Purge, 0), purged, &[]);
     }
     let position = first_block.len() as u64;
-    // The padding overwrites what an interrupted attempt to begin this segment may have left here.
+    // The padding overwrites anything left by an interrupted earlier attempt to begin this segment.
     first_block.resize(HEAD_BYTES, 0);
     (first_block, position)
 }
@@ -458,7 +464,8 @@ pub(super) fn create_first(
     Ok(ActiveSegment { file, header, position, ends_with_close: false })
 }
 
-/// Ends the process if the log cannot be written, because nothing may be acknowledged after that.
+/// Returns the value of `result`, or aborts the process if a write to the log has failed, because
+/// nothing may be acknowledged after such a failure.
 fn or_abort<T>(action: &str, path: &Path, result: io::Result<T>) -> T {
     match result {
         Ok(value) => value,
