@@ -1,6 +1,6 @@
-//! The file `addresses`: where the members can be reached, if all of them have moved while none ran.
-//! It is a local hint and no part of the replicated data. It counts until the state has a newer change
-//! of the members.
+//! The file `addresses`, which holds the new peer URLs of the members after all of them were moved
+//! while the cluster was stopped. The file is a local hint and is not part of the replicated data.
+//! It applies until the state contains a newer membership change.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,20 +17,21 @@ const LAST_KNOWN: &str = "peers";
 /// New peer URLs of the members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Addresses {
-    /// The last entry of the log when the addresses were set. A later change of the members replaces
-    /// them.
+    /// The last log entry at the time when the addresses were set. A membership change after this
+    /// entry supersedes the addresses.
     pub since: LogId,
     /// The peer URLs of each member, by its ID.
     pub peer_urls: BTreeMap<u64, Vec<String>>,
 }
 
 impl Addresses {
-    /// Whether they are newer than the newest change of the members in a state.
+    /// Returns true if these addresses still apply to a state whose newest membership change is the
+    /// log entry `membership`.
     pub fn count_after(&self, membership: Option<LogId>) -> bool {
         membership.is_none_or(|membership| membership <= self.since)
     }
 
-    /// Reads those of a member. Returns `None` if it has none.
+    /// Reads the file `addresses` of a member. Returns `None` if the file does not exist.
     ///
     /// # Errors
     /// The file cannot be read, or is damaged.
@@ -38,14 +39,15 @@ impl Addresses {
         Self::read_file(dir, "addresses")
     }
 
-    /// The members that the state had lately. With these, a member whose state is damaged finds the others.
-    /// `None` if they were never noted, or cannot be read.
+    /// Reads the last known peer URLs, which were saved from the member's state. A member whose
+    /// state is damaged uses them to find the other members. Returns `None` if they were never
+    /// saved or cannot be read.
     #[must_use]
     pub fn read_last_known(dir: &DataDir) -> Option<Self> {
         Self::read_file(dir, LAST_KNOWN).ok().flatten()
     }
 
-    /// Notes them durably.
+    /// Durably saves these addresses as the last known peer URLs; see [`Self::read_last_known`].
     ///
     /// # Errors
     /// The file cannot be written.
@@ -68,7 +70,8 @@ impl Addresses {
         parse(&text).map(Some).ok_or_else(damaged)
     }
 
-    /// Gives them to a member. They are durable when this returns.
+    /// Writes these addresses to the member's file `addresses`. The file is durable when this call
+    /// returns.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -137,7 +140,8 @@ mod tests {
         let at = |term, index| LogId { term, index };
         let addresses = Addresses { since: at(3, 70), ..Addresses::default() };
         assert!(addresses.count_after(None) && addresses.count_after(Some(at(3, 70))));
-        // The last entries of this log may have been discarded.
+        // A change in a later term supersedes the addresses even at a lower index, because the last
+        // entries of this member's log may have been discarded.
         assert!(!addresses.count_after(Some(at(4, 60))));
     }
 }

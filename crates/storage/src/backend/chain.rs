@@ -12,20 +12,21 @@ use crate::base::types::{
     BACKUPS_MARK, Delta, ETCD_MARK, HashChain, MetaChange, Row, WINDOW_END_MARK,
 };
 
-/// Number of recent hashes that are kept, which takes 64 KiB.
+/// The number of recent hashes that are kept in memory, where they take 64 KiB.
 const HASHES_KEPT: usize = 4096;
-/// Odd, so that multiplication loses no information: two inputs that differ in a single word always
-/// have different digests.
+/// The multiplier of the hash function. It is odd, so that the multiplication loses no information:
+/// two inputs that differ in a single word always have different digests.
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
-/// Added after each word, so that zeros change the digest too.
+/// A constant that is added after each word, so that zero words change the digest too.
 const INCREMENT: u64 = 0xd1b5_4a32_d192_ed03;
-/// Marks a put.
+/// The tag that is hashed before a pair that is put.
 const PUT: u64 = 1;
-/// Marks a removal.
+/// The tag that is hashed before a key that is removed.
 const REMOVE: u64 = 2;
 
 /// A fast 64-bit digest of words and byte strings, at about a nanosecond per 8 bytes. Members
-/// compare the values and store them on disk, so docs/internals/STORAGE_FORMAT.md specifies them.
+/// compare digests and store them on disk, so the algorithm is specified in
+/// docs/internals/STORAGE_FORMAT.md.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ContentHasher(u64);
 
@@ -65,13 +66,14 @@ impl ContentHasher {
 }
 
 impl HashChain {
-    /// Returns the chain after one more entry, which has no earlier parts.
+    /// Returns the chain after one more entry, whose changes are all in `delta`.
     #[cfg(test)]
     pub(crate) fn after(self, delta: &Delta) -> Self {
         self.begin_entry(delta).finish(delta)
     }
 
-    /// Begins the entry that ends with this delta.
+    /// Starts to hash a log entry. `last` is the entry's final delta, which supplies the entry's ID
+    /// and its total number of rows.
     pub(crate) fn begin_entry(self, last: &Delta) -> EntryHasher {
         let mut digest = ContentHasher::new(self.hash);
         digest.add_word(last.id.index);
@@ -81,7 +83,7 @@ impl HashChain {
     }
 }
 
-/// The hash of one entry, while its rows are added.
+/// Computes the hash of one log entry incrementally, as the entry's rows are added.
 pub(crate) struct EntryHasher {
     digest: ContentHasher,
     since: u64,
@@ -96,7 +98,7 @@ impl EntryHasher {
         }
     }
 
-    /// Adds the last delta of the entry, and returns the chain after it.
+    /// Adds the last delta of the entry, and returns the chain after the entry.
     pub(crate) fn finish(mut self, last: &Delta) -> HashChain {
         self.add(&last.rows);
         last.meta.iter().for_each(|change| add_meta(&mut self.digest, change));
@@ -105,7 +107,8 @@ impl EntryHasher {
 }
 
 fn add_meta(digest: &mut ContentHasher, change: &MetaChange) {
-    // Members of older versions do not write it, and must get the same hash.
+    // Skip the rows with these reserved ids. Members of older versions do not write them, and all
+    // members must compute the same hash.
     if matches!(change, MetaChange::MemberUuid(ETCD_MARK | WINDOW_END_MARK | BACKUPS_MARK, _)) {
         return;
     }
@@ -125,7 +128,8 @@ fn add_meta(digest: &mut ContentHasher, change: &MetaChange) {
 #[derive(Debug)]
 pub(crate) struct HashChainHistory {
     newest: HashChain,
-    /// (index, hash) by ascending index, at most `HASHES_KEPT`.
+    /// The recent hashes as (index, hash) pairs in ascending index order, at most `HASHES_KEPT` of
+    /// them.
     recent: VecDeque<(u64, u64)>,
 }
 

@@ -6,19 +6,20 @@ use super::engine::{Backend, CompressedRows, EngineError, Pair, Pairs, Values};
 use super::keys::{self, Tally};
 use super::values::len_in_tree;
 
-/// Limits for one write, in pairs and bytes.
+/// The size limits of one batch that is copied, in pairs and in bytes.
 const STEP_PAIRS: usize = 4096;
 const STEP_BYTES: usize = 4 << 20;
-/// A flush writes at least this many pairs, which is a whole leaf. Each flush writes the changed
-/// leaves as a whole, and every size of a leaf leaves an unused slot in the files.
+/// The minimum number of pairs in a flush, which is one whole leaf. Each flush rewrites the changed
+/// leaves in full, and every intermediate size of a leaf leaves an unused slot in sled's files.
 const FLUSH_PAIRS: usize = 128;
-/// A flush with fewer pairs writes at least this many bytes, which limits the memory for them.
+/// A flush happens with fewer than `FLUSH_PAIRS` pairs once this many bytes are unflushed, which
+/// bounds the memory for large pairs.
 const FLUSH_BYTES: u64 = 8 << 20;
 /// Memory that a pair uses in a leaf in addition to its bytes. Unit: bytes.
 const PAIR_COST: u64 = 64;
-/// Before the copy is reopened, the size of all written data divided by this may stay in memory.
-/// Opening takes time in proportion to the size of the files, which are a few times smaller than
-/// the written data.
+/// Written data may occupy memory up to the total written size divided by this number before the
+/// copy is reopened. The allowance grows with the copy, because opening takes time in proportion to
+/// the size of the files, which are a few times smaller than the written data.
 const UNEVICTED_PART: u64 = 64;
 
 /// Checksums over the contents of a database.
@@ -35,16 +36,18 @@ impl ContentChecksums {
     }
 }
 
-/// How far a database has been copied.
+/// The position up to which the source database has been copied.
 #[derive(Default)]
 pub(crate) struct Cursor {
     next: Vec<u8>,
-    /// New rows come after all earlier ones.
+    /// The key after the last row that was copied. Rows written to the source later sort at or
+    /// after this key.
     next_row: Vec<u8>,
 }
 
 impl Cursor {
-    /// Moves behind these pairs, and returns them as the copy gets them.
+    /// Advances the cursor past `pairs`, and returns the pairs to write to the copy. The pair with
+    /// the format version is replaced by the current version.
     fn pass(&mut self, pairs: &Pairs) -> impl Iterator<Item = Pair> {
         let last_row = pairs.iter().rfind(|(key, _)| keys::is_row(key));
         for (next, last) in [(&mut self.next, pairs.last()), (&mut self.next_row, last_row)] {
@@ -65,7 +68,8 @@ impl Cursor {
         keys::parse_row_key(key).map_or(0, |(at, _)| at.main)
     }
 
-    /// The next of the rows that have not been read yet.
+    /// Returns the next batch of rows from `old` that have not been copied yet, and advances the
+    /// cursor past them.
     pub(crate) fn new_rows(&mut self, old: &mut dyn Backend) -> Result<Vec<Pair>, EngineError> {
         let range = self.next_row.clone()..keys::tables_range().start;
         let pairs = old.scan(range, STEP_PAIRS, STEP_BYTES, Values::Read)?;
@@ -73,30 +77,30 @@ impl Cursor {
     }
 }
 
-/// The handle of a whole copy, and its checksums.
+/// The handle of a complete, verified copy, and the checksums of its contents.
 type Checked = (Box<dyn Backend>, ContentChecksums);
 
 /// A database that is being filled.
 pub(crate) struct DatabaseCopy<F> {
     open: F,
-    /// `None` only while it is reopened.
+    /// The open database. `None` while the database is being reopened, and after it was closed.
     backend: Option<Box<dyn Backend>>,
-    /// Memory for written data that is always allowed. Unit: bytes.
+    /// Written data may always use this much memory before the database is reopened. Unit: bytes.
     unevicted_bytes_max: u64,
     unevicted_bytes: u64,
-    /// What was written since the last flush.
+    /// The number of pairs and of bytes written since the last flush.
     unflushed_pairs: usize,
     unflushed_bytes: u64,
     written: u64,
-    /// Checksums of all written pairs. They are right only if no key is written twice, which only
-    /// `finish` needs.
+    /// The checksums of all written pairs. They are correct only if no key was written twice. Only
+    /// `finish` relies on them.
     content: ContentChecksums,
     has_failed: bool,
 }
 
 impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
-    /// Opens the new database. `unevicted_bytes_max` limits the memory for written data. If one
-    /// 64th of all written data is more than that, it is the limit instead. Unit: bytes.
+    /// Opens the new database. The memory for written data is limited to `unevicted_bytes_max`
+    /// bytes, or to one 64th of all written data if that is more.
     pub(crate) fn begin(mut open: F, unevicted_bytes_max: u64) -> Result<Self, EngineError> {
         let backend = Some(open()?);
         Ok(Self {
@@ -112,13 +116,14 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         })
     }
 
-    /// Counts data that the database already had, because opening it takes time for that too.
-    /// Unit: bytes.
+    /// Accounts for `bytes` of data that the database held before this copy began, because that
+    /// data also adds to the time that reopening takes.
     pub(crate) fn count_existing(&mut self, bytes: u64) {
         self.written += bytes;
     }
 
-    /// Writes pairs. They are on disk after one of the next calls, or when the copy is closed.
+    /// Writes pairs to the copy. The pairs become durable during this call or a later one, at the
+    /// latest when the copy is closed.
     pub(crate) fn put(&mut self, pairs: Vec<Pair>) -> Result<(), EngineError> {
         pairs.iter().for_each(|(key, value)| self.count(key, value, value.len()));
         self.backend.as_mut().expect("only reopening takes the handle").write(pairs)?;
@@ -132,7 +137,8 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         Ok(())
     }
 
-    /// Writes rows that another database has compressed. They are on disk with the next pairs.
+    /// Writes rows whose values another database has already compressed. The rows become durable
+    /// with the next flush.
     pub(crate) fn put_compressed(&mut self, rows: CompressedRows) -> Result<(), EngineError> {
         if rows.is_empty() {
             return Ok(());
@@ -141,7 +147,8 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         self.backend.as_mut().expect("only reopening takes the handle").write_compressed(rows)
     }
 
-    /// `value` may be a pointer. `unflushed` is what waits in memory for the next flush.
+    /// Adds one pair to the checksums and the memory accounting. `value` may be a pointer.
+    /// `unflushed` is the number of bytes that the pair keeps in memory until the next flush.
     fn count(&mut self, key: &[u8], value: &[u8], unflushed: usize) {
         let in_tree = (key.len() + len_in_tree(value.len())) as u64 + PAIR_COST;
         self.content.add(key, value);
@@ -151,9 +158,10 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         self.written += in_tree;
     }
 
-    /// Copies the next pairs of another database, and returns whether there were any. The copy has
-    /// today's format and says so: an earlier Kelson would take its pointers for damage. Compressed values stay as
-    /// they are.
+    /// Copies the next batch of pairs from `old`, and returns false if there were none left.
+    /// Compressed values are copied without being decompressed. The copy is written in the current
+    /// format and records the current format version, because an earlier version of Kelson would
+    /// otherwise mistake its pointers for damage.
     pub(crate) fn put_next(
         &mut self,
         old: &mut dyn Backend,
@@ -193,8 +201,8 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         Ok(())
     }
 
-    /// Closes the files of a copy that is not wanted. After a failure sled cannot close them, because it
-    /// would flush again.
+    /// Closes a copy that is being abandoned. After a failed flush the database is dropped without
+    /// being closed, because sled would flush again on closing.
     pub(crate) fn discard(&mut self) {
         if let Some(backend) = self.backend.take().filter(|_| !self.has_failed) {
             backend.close();
@@ -208,9 +216,10 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         Ok(())
     }
 
-    /// Reads the whole copy back and compares checksums. Returns its handle and the checksums. All
-    /// data was flushed, but the names of the files have not been synced. A copy that is not wanted any
-    /// more is closed instead.
+    /// Reads the whole copy back and verifies its checksums, then returns the handle and the
+    /// checksums. All data has been flushed by then, but the directory entries have not been
+    /// synced. If `is_wanted` returns false at any point, the copy is closed and the result is
+    /// `None`.
     pub(crate) fn finish(
         mut self,
         mut is_wanted: impl FnMut() -> bool,
@@ -284,7 +293,8 @@ mod tests {
 
     #[test]
     fn a_copy_that_is_not_wanted_ends_at_its_next_step() {
-        // The second question comes while the pairs are written, the hundredth while they are read back.
+        // The second call of `is_wanted` happens while the pairs are written, and the hundredth
+        // call while they are read back.
         for (answers, pairs, openings) in [(1, STEP_PAIRS, 1), (100, 3 * STEP_PAIRS, 2)] {
             let fresh = FaultyBackend::default();
             let asked = Cell::new(0);
@@ -302,7 +312,8 @@ mod tests {
         }
     }
 
-    /// A member may stop between its conversion and its first checkpoint.
+    /// The copy itself must record the current format version, because a member may stop after
+    /// converting its state and before its first checkpoint.
     #[test]
     fn the_copy_of_an_earlier_format_names_the_present_one() {
         let mut old = filled(10);
@@ -316,7 +327,8 @@ mod tests {
         assert_eq!(handle.get(&key).expect("reads").map(|found| found.to_vec()), Some(value));
     }
 
-    /// Otherwise the files of a restored cluster would be more than twice as large as its data.
+    /// If each large pair were flushed separately, the files of a restored cluster would be more
+    /// than twice as large as its data.
     #[test]
     fn large_pairs_are_flushed_by_the_leaf() {
         let fresh = FaultyBackend::default();

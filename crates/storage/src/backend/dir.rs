@@ -1,8 +1,9 @@
 //! The data directory: its lock, its identity file, and helpers that replace small files
 //! atomically.
 //!
-//! It is opened before the log and the state, and stays locked until it is dropped. Nothing here
-//! reads records of the log or the state, or deletes files that Kelson did not create.
+//! The data directory is opened before the log and the state, and stays locked until the `DataDir`
+//! is dropped. This module reads no records of the log or the state, and deletes no file that
+//! Kelson did not create.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -25,19 +26,22 @@ const MAGIC: &str = "kelson member";
 /// Format version of the data directory that this version writes.
 const FORMAT: u32 = 1;
 
-/// The contents of `snap/db`.
+/// The contents of the placeholder file `snap/db`, which stands where etcd keeps its database.
 pub const PLACEHOLDER: &[u8] =
     b"This is no database and no backup: the member runs Kelson. Use `etcdctl snapshot save`.\n";
 
-/// The file in `member` that exists during a rollback window.
+/// The name of a file in `member` that exists only during a rollback window, the period in which
+/// the member can return to etcd.
 pub const RECORD_FILE: &str = "rollback-window";
-/// Kelson's log while `wal` is etcd's, which would delete other files there.
+/// The name of Kelson's log directory while etcd's log occupies `wal`. The two logs cannot share a
+/// directory, because etcd would delete Kelson's files.
 pub const KELSON_LOG_DIR: &str = "wal.kelson";
-/// A file in the directory of etcd's log. etcd takes it for a sign of a log, and fails if it finds no other.
+/// The name of a marker file in etcd's log directory. The file makes etcd assume that a log exists,
+/// so etcd fails to start if the directory has no real log file.
 pub const NOTE_FILE: &str = "taken-over-by-kelson.wal";
 
-/// How long to wait for another process to release the lock. A forked child also holds the lock
-/// until it runs its own program.
+/// How long to wait for another process to release the lock. A forked child process also holds the
+/// lock until it calls `exec`.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Pause between two attempts to get the lock.
 const LOCK_RETRY: Duration = Duration::from_millis(10);
@@ -51,19 +55,21 @@ pub struct Identity {
     pub member_id: u64,
 }
 
-/// Whose files of Kelson a data directory has.
+/// The member to which the Kelson files in a data directory belong, if any.
 #[derive(Debug)]
 pub enum Owner {
-    /// It has none, or only what a first start leaves before it knows its ids.
+    /// The directory has no Kelson files, or only those that a first start writes before the
+    /// cluster ID and member ID are known.
     Nobody,
-    /// Those of the member that its identity names.
+    /// The files belong to the member that the identity file names.
     Member,
-    /// The identity is damaged, or is missing beside data.
+    /// The owner is unknown: the identity file is damaged, or it is missing although the directory
+    /// holds data.
     Lost(OpenError),
 }
 
 impl Owner {
-    /// Reads the identity, and changes nothing.
+    /// Determines the owner from the identity file, without modifying any file.
     ///
     /// # Errors
     /// The directory cannot be read, or a newer version has written it.
@@ -74,7 +80,8 @@ impl Owner {
             Err(error @ OpenError::Damaged { .. }) => return Ok(Self::Lost(error)),
             read => read?.is_some(),
         };
-        // The log gets its first vote before the ids are written, and the state comes after them.
+        // A first start writes the log's first vote before the IDs, and creates the state after the
+        // IDs. So a log is evidence of lost data only if the whole identity file is missing.
         let is_segment = |name: &String| name.ends_with(".wal") && !name.contains('-');
         let has_log = !has_file && names(&member_dir.join("wal"))?.iter().any(is_segment);
         let mut has_data = has_log || is_there(&member_dir.join(KELSON_LOG_DIR))?;
@@ -89,15 +96,16 @@ impl Owner {
 #[derive(Debug)]
 pub struct DataDir {
     member_dir: PathBuf,
-    /// The lock file by the name under which the directory was opened.
+    /// The path of the lock file, based on the path with which the directory was opened.
     lock_path: PathBuf,
-    /// Holds the lock, which the kernel releases whenever the process ends. A copy of a directory may lack the
-    /// lock file. No process runs in such a directory, and only [`Self::claim`] creates the file.
+    /// The open lock file. The kernel releases the lock whenever the process exits. The cell is
+    /// empty for a copied directory that has no lock file. No member runs in such a directory, and
+    /// only [`Self::claim`] creates the missing file.
     lock: OnceLock<File>,
     access: Access,
-    /// The source of the mount that contains the directory. Only a pinned directory records it.
+    /// The source path of the mount that contains the directory. Only `pinned` sets this field.
     mount_root: Option<String>,
-    /// Where the log was when the directory was locked or claimed.
+    /// True if the log was in `wal.kelson`, not in `wal`, when the directory was locked or claimed.
     has_log_beside: AtomicBool,
     storage_uuid: [u8; 16],
     identity: parking_lot::Mutex<Option<Identity>>,
@@ -118,10 +126,11 @@ impl DataDir {
         Self::lock(data_dir)
     }
 
-    /// As [`Self::open`], for a caller that has already found out whether etcd's files count.
+    /// Like [`Self::open`], but does not refuse a directory with etcd's files. The caller must
+    /// already have decided how to treat such files.
     ///
     /// # Errors
-    /// As there.
+    /// Returns the same errors as [`Self::open`], except `ForeignData`.
     pub fn lock(data_dir: &Path) -> Result<Self, OpenError> {
         let member_dir = data_dir.join("member");
         make_dir(data_dir)?;
@@ -140,7 +149,7 @@ impl DataDir {
     /// [`Self::claim`] before the first write.
     ///
     /// # Errors
-    /// As for [`Self::open`], and `NoMember` if the directory has no member.
+    /// Returns the same errors as [`Self::open`], and `NoMember` if the directory has no member.
     pub fn inspect(data_dir: &Path, access: Access) -> Result<Self, OpenError> {
         let member_dir = data_dir.join("member");
         let path = member_dir.join("lock");
@@ -187,8 +196,8 @@ impl DataDir {
         move_log_into_place(&self.member_dir)?;
         let has_log_beside = is_there(&self.member_dir.join(KELSON_LOG_DIR))?;
         self.has_log_beside.store(has_log_beside, Ordering::Relaxed);
-        // A process may have ended after it renamed the identity file but before it synced the
-        // directory.
+        // Sync the directory, because an earlier process may have exited after it renamed the
+        // identity file but before it synced the directory.
         sync_dir(&self.member_dir)
     }
 
@@ -197,11 +206,13 @@ impl DataDir {
         self.access
     }
 
-    /// Makes all paths of this directory follow it if it is moved. The directory stays open until the process
-    /// ends. Messages need [`crate::with_real_paths`].
+    /// Pins the directory, so that all paths returned by this `DataDir` keep referring to it even
+    /// if it is moved. The directory stays open until the process exits. Pinned paths go through
+    /// `/proc/self/fd`, so messages that contain them must be passed through
+    /// [`crate::with_real_paths`].
     ///
     /// # Errors
-    /// The directory has just been replaced.
+    /// The directory was replaced after it was locked.
     pub fn pinned(self) -> Result<Self, OpenError> {
         let pinned = pin(&self.member_dir).and_then(|dir| {
             match self.lock.get().map_or(Ok(true), |lock| names_file(&dir.join("lock"), lock))? {
@@ -213,14 +224,17 @@ impl DataDir {
         Ok(Self { mount_root: mount_root(&member_dir), member_dir, ..self })
     }
 
-    /// Whether the next start would provably find another directory under the same path, or no log.
+    /// Returns true if the directory has been moved, replaced or emptied, so that the next start
+    /// would find a different directory at the original path, or no log. Returns false if that
+    /// cannot be proven.
     pub fn is_displaced(&self) -> bool {
         let is_named = self.lock.get().map(|lock| names_file(&self.lock_path, lock));
         // A bind mount follows its source, so inside a container only the mount table shows a move on the host.
         let has_moved = |before: &String| {
             before != "/" && mount_root(&self.member_dir).is_some_and(|now| now != *before)
         };
-        // Writes would still succeed on the open files.
+        // Check for removed files explicitly, because writes to files that are already open would
+        // still succeed.
         let is_removed = |path: &PathBuf| matches!(is_there(path), Ok(false));
         let is_emptied = [identity_path(&self.member_dir), self.wal_dir()].iter().any(is_removed);
         is_emptied
@@ -228,8 +242,9 @@ impl DataDir {
             || self.mount_root.as_ref().is_some_and(has_moved)
     }
 
-    /// Writes `snap/db`, by which installers tell a member from an empty volume. It is no database, so
-    /// neither etcd nor a restore takes it.
+    /// Writes the placeholder `snap/db`, unless that file exists. Installers look for this file to
+    /// distinguish an initialized member from an empty volume. The placeholder is not a valid
+    /// database, so neither etcd nor a restore accepts it.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -242,7 +257,8 @@ impl DataDir {
         replace_file(&snap.join("db"), PLACEHOLDER)
     }
 
-    /// Random UUID of this data directory. It stays the same as long as the member keeps its promises.
+    /// Returns the random UUID of this data directory. The UUID stays the same as long as the
+    /// member retains its votes and the entries that it has acknowledged.
     pub fn storage_uuid(&self) -> [u8; 16] {
         self.storage_uuid
     }
@@ -257,8 +273,8 @@ impl DataDir {
     /// Directory of the Raft log.
     pub fn wal_dir(&self) -> PathBuf {
         let beside = self.member_dir.join(KELSON_LOG_DIR);
-        // A guess could name a directory that is missing, and opening the log would create an empty one
-        // there.
+        // If the check fails, use the last known location. A guess could name a missing directory,
+        // and opening the log would then create an empty log there.
         match beside.try_exists().unwrap_or(self.has_log_beside.load(Ordering::Relaxed)) {
             true => beside,
             false => self.member_dir.join("wal"),
@@ -278,7 +294,7 @@ impl DataDir {
     /// Like [`DataDir::lock`], but only for a directory that already has a member.
     ///
     /// # Errors
-    /// As for [`Self::inspect`].
+    /// Returns the same errors as [`Self::inspect`].
     pub fn lock_existing(data_dir: &Path) -> Result<Self, OpenError> {
         let dir = Self::inspect(data_dir, Access::Write)?;
         dir.claim()?;
@@ -303,14 +319,16 @@ impl DataDir {
     }
 }
 
-/// The UUID of a directory whose lock the caller holds.
+/// Reads the storage UUID from the identity file in `member_dir`. The caller must hold the lock of
+/// the data directory.
 pub fn storage_uuid_in(member_dir: &Path) -> Result<[u8; 16], OpenError> {
     let path = identity_path(member_dir);
     let text = fs::read_to_string(&path).map_err(|e| OpenError::unread("read", &path, e))?;
     Ok(parse(&path, &text)?.0)
 }
 
-/// The UUID of the directory, and the ids once they are known.
+/// The contents of the identity file: the storage UUID, and the cluster ID and member ID once they
+/// are known.
 type IdentityFile = ([u8; 16], Option<Identity>);
 
 fn read_identity(member_dir: &Path) -> Result<Option<IdentityFile>, OpenError> {
@@ -339,7 +357,8 @@ fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-/// Whether the path exists. Fails if the system cannot tell.
+/// Returns whether the path exists. Fails if the operating system cannot determine that, for
+/// example because of an I/O error.
 pub fn is_there(path: &Path) -> Result<bool, OpenError> {
     match path.try_exists() {
         Err(error) if is_absent(&error) => Ok(false),
@@ -347,7 +366,8 @@ pub fn is_there(path: &Path) -> Result<bool, OpenError> {
     }
 }
 
-/// Names of the entries in a directory that are not foreign. Empty if the directory does not exist.
+/// Returns the names of the entries in a directory, except those for which `is_foreign` is true.
+/// The list is empty if the directory does not exist.
 pub fn names(path: &Path) -> Result<Vec<String>, OpenError> {
     let failed = |error| OpenError::unread("list", path, error);
     let entries = match fs::read_dir(path) {
@@ -361,8 +381,8 @@ pub fn names(path: &Path) -> Result<Vec<String>, OpenError> {
 }
 
 /// Creates a directory with mode 0700 if it is missing, and makes its name durable. The parent is
-/// synced even if the directory exists, because the process that created it may have ended before
-/// it did so.
+/// synced even if the directory exists, because the process that created the directory may have
+/// exited before syncing the parent.
 pub fn make_dir(path: &Path) -> Result<(), OpenError> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let parent = parent.unwrap_or(Path::new("."));
@@ -402,16 +422,17 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), OpenError> {
     sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
-/// The directory of Kelson's log in the directory `member`.
+/// Returns the directory of Kelson's log within `member_dir`: `wal.kelson` if that exists, and
+/// `wal` otherwise.
 #[must_use]
 pub fn log_dir(member_dir: &Path) -> PathBuf {
     let beside = member_dir.join(KELSON_LOG_DIR);
-    // If the system cannot tell, reading the log reports that.
+    // If the check fails, choose `wal.kelson`, so that reading the log reports the error.
     if beside.try_exists().unwrap_or(true) { beside } else { member_dir.join("wal") }
 }
 
-/// After a rollback window, gives the log its usual name. It stays where it is if `wal` is a mount point,
-/// or has other files.
+/// Renames `wal.kelson` to `wal` once the rollback window has ended. The log stays in `wal.kelson`
+/// if `wal` is a mount point or contains other files.
 fn move_log_into_place(member_dir: &Path) -> Result<(), OpenError> {
     let beside = member_dir.join(KELSON_LOG_DIR);
     let usual = member_dir.join("wal");
@@ -434,7 +455,8 @@ pub fn refuse_etcd(member_dir: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Whether `snap/db` is the placeholder, on which no etcd has run.
+/// Returns true if `snap/db` is Kelson's placeholder, which shows that etcd has not run on this
+/// directory since the placeholder was written.
 pub fn has_placeholder(member_dir: &Path) -> Result<bool, OpenError> {
     let path = member_dir.join("snap/db");
     let has_length = fs::metadata(&path).map(|file| file.len() == PLACEHOLDER.len() as u64);
@@ -444,7 +466,8 @@ pub fn has_placeholder(member_dir: &Path) -> Result<bool, OpenError> {
     }
 }
 
-/// Whether `snap` exists, and has no placeholder.
+/// Returns true if the directory `snap` exists and does not hold Kelson's placeholder, which means
+/// that it belongs to etcd.
 pub fn has_etcd_snap(member_dir: &Path) -> Result<bool, OpenError> {
     Ok(!has_placeholder(member_dir)? && is_there(&member_dir.join("snap"))?)
 }
@@ -459,8 +482,9 @@ pub fn has_etcd_log(wal_dir: &Path) -> Result<bool, OpenError> {
     }))
 }
 
-/// Keeps other processes out of a directory whose identity may be damaged or unreadable, until the result is
-/// dropped. Returns `None` if the lock file is missing or unreadable, because no member can run without it.
+/// Locks a data directory without reading its identity file, which may be damaged or unreadable.
+/// The lock is held until the returned file is dropped. Returns `None` if the lock file is missing
+/// or on a bad block, because no member can run without that file.
 ///
 /// # Errors
 /// Another process uses the directory, or the lock file cannot be opened for another reason.
@@ -535,7 +559,8 @@ fn parse(path: &Path, text: &str) -> Result<([u8; 16], Option<Identity>), OpenEr
     let format = format.ok_or_else(|| damaged(path, "it has no format version"))?;
     let (body, crc) = text.split_at(text.rfind("crc ").unwrap_or(text.len()));
     let fits = |body: &str| crc == format!("crc {:08x}\n", crc32c::crc32c(body.as_bytes()));
-    // If the checksum fits today's version, a bit of that number has flipped.
+    // If the checksum matches once the current version is substituted, the version number is
+    // corrupt, and the file is not from a newer version.
     let as_today = body.replacen(&format!("format {format}"), &format!("format {FORMAT}"), 1);
     if format != FORMAT && !fits(&as_today) {
         let path = path.to_owned();

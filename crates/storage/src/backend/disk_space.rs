@@ -1,8 +1,9 @@
-//! Free and used disk space, as the file system reports it, and the reserve.
+//! Free and used disk space as the file system reports it, and the reserve: the space that is kept
+//! free for the member's own work.
 //!
-//! Writes of clients must leave the reserve free, and work that frees space may use it. It has a base for
-//! the next segment of the log, a checkpoint and the collection of one value file. The persister adds what
-//! grows with the state: see `Persister::disk_space`.
+//! Client writes must leave the reserve free, whereas work that frees space may use it. The base of
+//! the reserve covers the next log segment, one checkpoint, and the garbage collection of one value
+//! file. The persister adds an amount that grows with the state; see `Persister::disk_space`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -13,32 +14,35 @@ use rustix::fs::StatVfs;
 
 /// Free space below which clients should stop writing. Unit: bytes.
 const FREE_BYTES_MIN: u64 = 256 << 20;
-/// On larger disks, the size of the disk divided by this should stay free ...
+/// On a large disk, the base of the reserve is the size of the disk divided by this number.
 const FREE_SHARE_MIN: u64 = 50;
-/// ... but never more than this. What clients write between two checks does not grow with the disk,
-/// and a member must not refuse writes while hundreds of gigabytes are free. Unit: bytes.
+/// The upper limit for the base of the reserve. The amount that clients write between two checks
+/// does not grow with the disk, and a member must not refuse writes while hundreds of gigabytes are
+/// free. Unit: bytes.
 const FREE_SHARE_MAX: u64 = 1 << 30;
-/// On small disks, at most the size of the disk divided by this has to stay free, so that the rest
-/// can be used.
+/// On a small disk, the base of the reserve is at most the size of the disk divided by this number,
+/// so that most of the disk remains usable.
 const FREE_PART_MAX: u64 = 8;
-/// The least base, unless that is more than a third of the disk: segments and value files have a minimum
-/// length. Unit: bytes.
+/// The lower limit for the base of the reserve, which is needed because log segments and value
+/// files have a minimum length. The limit is capped at a third of the disk. Unit: bytes.
 const BASE_MIN: u64 = 24 << 20;
-/// One step of a copy of the state writes up to 12 MiB and one value. Unit: bytes.
+/// The free space needed for one step of copying the state. A step writes up to 12 MiB plus one
+/// value. Unit: bytes.
 const COPY_STEP_BYTES: u64 = 14 << 20;
 /// Free space on the file system that holds the member's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// The directory of these files.
+    /// The directory whose file system was measured.
     pub dir: PathBuf,
     /// Free bytes of the file system that this user may write.
     pub free_bytes: u64,
-    /// Bytes that should stay free.
+    /// The size of the reserve: the number of bytes that client writes should leave free.
     pub wanted_bytes: u64,
 }
 
 impl DiskSpace {
-    /// Returns `None` if the file system does not report its size.
+    /// Measures the file system that holds `dir`. Returns `None` if the file system does not report
+    /// its size.
     #[must_use]
     pub fn of(dir: &Path) -> Option<DiskSpace> {
         let stat = rustix::fs::statvfs(dir).ok()?;
@@ -47,7 +51,8 @@ impl DiskSpace {
         Some(DiskSpace { dir: dir.to_owned(), free_bytes, wanted_bytes })
     }
 
-    /// How many more bytes have to be free to receive a state of this size.
+    /// Returns how many more bytes must be freed before a state of size `bytes` can be received, or
+    /// 0 if there is enough room.
     #[must_use]
     pub fn lacks_for_state(&self, bytes: u64) -> u64 {
         (bytes + self.wanted_bytes / 2).saturating_sub(self.free_bytes)
@@ -60,11 +65,13 @@ impl DiskSpace {
     }
 }
 
-/// ext4 keeps some free blocks for root. On other file systems, nobody may write the blocks that are free
-/// but not available.
+/// Returns the number of free blocks that this process may write. On ext4, root may also use the
+/// blocks that are reserved for root. On other file systems, no user may write blocks that are free
+/// but not reported as available.
 fn writable_blocks(dir: &Path, stat: &StatVfs) -> u64 {
     const EXT4_MAGIC: u32 = 0xef53;
-    // The root of a user namespace is another user for the file system.
+    // Root inside a user namespace is an ordinary user to the file system, so check the UID mapping
+    // too.
     static IS_ROOT: LazyLock<bool> = LazyLock::new(|| {
         let is_own = |map: String| map.split_whitespace().take(2).eq(["0", "0"]);
         rustix::process::geteuid().is_root()
@@ -74,8 +81,8 @@ fn writable_blocks(dir: &Path, stat: &StatVfs) -> u64 {
     if !*IS_ROOT || !is_ext4() {
         return stat.f_bavail;
     }
-    // ext4 keeps at most 4096 blocks for itself, or a fiftieth of the device, which has more than `f_blocks`.
-    // Source: `ext4_set_resv_clusters`.
+    // ext4 reserves for its own use a fiftieth of the device, but at most 4096 blocks (see
+    // `ext4_set_resv_clusters`). The device is larger than `f_blocks`, so a fortieth is used here.
     let own_blocks = (stat.f_blocks / 40).min(4096);
     stat.f_bavail.max(stat.f_bfree.saturating_sub(own_blocks))
 }
@@ -89,8 +96,9 @@ pub(crate) fn used_bytes(dir: &Path) -> u64 {
         .filter(|entry| !super::dir::is_foreign(&entry.file_name().to_string_lossy()));
     let used = own.map(|entry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => used_bytes(&entry.path()),
-        // Holes do not count, and neither do blocks behind the end: XFS reserves as much again there
-        // while a file that has grown is open. The unit of `blocks` is always 512 bytes.
+        // Neither holes nor blocks beyond the end of the file count as used. XFS preallocates up to
+        // the file's own size there while a growing file is open. The unit of `blocks` is always
+        // 512 bytes.
         Ok(metadata) => (metadata.blocks() * 512).min(metadata.len().next_multiple_of(4096)),
         Err(_) => 0,
     });
@@ -115,18 +123,20 @@ pub(crate) fn is_low(dir: &Path) -> bool {
     DiskSpace::of(dir).is_some_and(|space| space.is_short())
 }
 
-/// The free space that a copy of the state must leave before each of its steps, because a write to a full
-/// disk ends the process. The rest of the reserve is open to it. Unit: bytes.
+/// Returns the free space that must remain before each step of copying the state, because a write
+/// to a full disk ends the process. The copy may use the rest of the reserve. Unit: bytes.
 pub(crate) fn left_by_copies(base: &DiskSpace) -> u64 {
     (base.wanted_bytes / 2).clamp(COPY_STEP_BYTES, FREE_BYTES_MIN)
 }
 
-/// Whether a copy of the state in `dir` may do another step.
+/// Returns true if the disk that holds `dir` has enough free space for another step of copying the
+/// state.
 pub fn has_room_to_copy(dir: &Path) -> bool {
     DiskSpace::of(dir).is_none_or(|space| space.free_bytes >= left_by_copies(&space))
 }
 
-/// The most that a row of this length takes in the files. sled rounds a leaf up by a quarter at most.
+/// Returns an upper bound for the disk space that a row of `len` bytes takes. sled rounds the size
+/// of a leaf up by at most a quarter.
 pub(crate) fn row_bytes(len: usize) -> u64 {
     (len + len / 4 + 32) as u64
 }
@@ -141,7 +151,8 @@ fn wanted(total: u64) -> u64 {
 mod tests {
     use super::*;
 
-    /// Up to 1 GiB: a large disk with gigabytes free is not nearly full.
+    /// The reserve stops growing at 1 GiB, because a large disk with gigabytes free is not nearly
+    /// full.
     #[test]
     fn what_stays_free_grows_with_the_disk() {
         let mib = 1 << 20;
@@ -167,7 +178,8 @@ mod tests {
         assert!(used_bytes(temp.path()) >= 100_000);
     }
 
-    /// On XFS, NOSPACE came at half of the quota.
+    /// If XFS's preallocated blocks counted as used, the NOSPACE alarm would be raised at half of
+    /// the quota.
     #[test]
     fn blocks_behind_the_end_of_a_file_are_not_used() {
         let temp = tempfile::tempdir().expect("temporary directory");

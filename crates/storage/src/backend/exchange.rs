@@ -1,4 +1,5 @@
-//! Exchanges two directories in one step, so that no start finds a data directory without a member.
+//! Exchanges two directories atomically, so that a starting member never finds a data directory
+//! whose `member` directory is missing.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -9,7 +10,8 @@ use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags, renamea
 use super::dir::{is_there, make_dir, sync_dir};
 use crate::base::error::OpenError;
 
-/// Whether a directory is a mount point or a link, which a rename would leave behind or replace.
+/// Returns true if the path is a mount point or a symbolic link. Such a directory cannot be moved
+/// by a rename, which would leave its contents behind or replace only the link.
 pub fn is_fixed(path: &Path) -> Result<bool, OpenError> {
     let unread = |error| OpenError::unread("read", path, error);
     let found = match fs::symlink_metadata(path) {
@@ -27,17 +29,21 @@ pub fn is_fixed(path: &Path) -> Result<bool, OpenError> {
         Ok(told) if told.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) => {
             Ok(told.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
         }
-        // Linux has this call since 4.11, and tells mount points since 5.8.
+        // Fall back to comparing device numbers. Linux has `statx` only since 4.11, and reports
+        // mount points through it only since 5.8.
         _ => begins_a_device(path, &found).map_err(unread),
     }
 }
 
-/// This misses a directory that is mounted from the same file system. Its rename fails and changes nothing.
+/// Returns true if the directory is on a different device than its parent. This check misses a bind
+/// mount from the same file system, which is harmless: renaming such a mount point fails and
+/// changes nothing.
 fn begins_a_device(path: &Path, found: &fs::Metadata) -> io::Result<bool> {
     Ok(found.is_dir() && found.dev() != fs::metadata(path.join(".."))?.dev())
 }
 
-/// Returns false if the file system cannot exchange directories.
+/// Atomically exchanges two directories. Returns false if the file system does not support the
+/// exchange.
 pub fn exchange(one: &Path, other: &Path) -> Result<bool, OpenError> {
     use rustix::io::Errno;
     match renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE) {
@@ -60,11 +66,12 @@ pub fn check_movable(data_dir: &Path) -> Result<(), OpenError> {
     Err(OpenError::io("rename", &member, error))
 }
 
-/// Moves the member of the data directory `from` to `to`. If `to` has a member, that one moves to
-/// `from`. The caller has locked both.
+/// Moves the `member` directory from the data directory `from` into the data directory `to`. If
+/// `to` already has a `member` directory, the two are exchanged atomically. The caller must have
+/// locked both data directories.
 ///
 /// # Errors
-/// Nothing was moved, or the move may not be durable yet.
+/// After an error, either nothing was moved, or the move happened but may not be durable yet.
 pub fn place_member(from: &Path, to: &Path) -> Result<(), OpenError> {
     let new = from.join("member");
     let old = to.join("member");

@@ -1,6 +1,7 @@
-//! Generations of the state. The file `CURRENT` alone decides which generation is current. If a
-//! file cannot be read, it does not count as missing. A generation is removed only if the caller
-//! knows that another one is current, and a fresh read of `CURRENT` confirms it.
+//! Generations of the state. A generation is a directory with one complete copy of the database,
+//! and the file `CURRENT` alone determines which generation is current. A file that cannot be read
+//! is never treated as missing. A generation is removed only if the caller has established that
+//! another generation is current, and a fresh read of `CURRENT` confirms that.
 
 use std::fs;
 use std::io;
@@ -16,14 +17,15 @@ use crate::base::error::OpenError;
 /// First line of `CURRENT`.
 const MAGIC: &str = "kelson state 1";
 
-/// The directory of a database on disk.
+/// The directory `member/state`, and the settings for opening the databases in it.
 #[derive(Clone, Debug)]
 pub(crate) struct StateDir {
-    /// Contains one directory per generation of the database, and the file `CURRENT` that names the
-    /// current one.
+    /// The path of the directory. It contains one subdirectory per generation of the database, and
+    /// the file `CURRENT`, which names the current generation.
     pub(crate) path: PathBuf,
     pub(crate) cache_bytes: u64,
-    /// True while a rewrite or a transfer creates a generation. Clones share it.
+    /// True while a rewrite or a transfer is creating a generation. All clones of the `StateDir`
+    /// share this flag.
     pub(crate) claimed: Arc<AtomicBool>,
 }
 
@@ -35,8 +37,8 @@ impl StateDir {
     }
 }
 
-/// The exclusive right to create a generation, until dropped. Rewrites and transfers use the same
-/// directory names.
+/// The exclusive right to create a generation, held until this value is dropped. The right is
+/// exclusive because rewrites and transfers use the same directory names.
 #[derive(Debug)]
 pub(crate) struct GenerationClaim(Arc<AtomicBool>);
 
@@ -116,7 +118,7 @@ fn confirm_current(state_dir: &StateDir, current: &Path) -> Result<(), StateErro
 }
 
 /// Removes all generations except `current`, which must be complete and durable. If a removal
-/// fails, the next rewrite or start tries again.
+/// fails, the next rewrite or start retries it.
 pub(crate) fn remove_superseded(state_dir: &StateDir, current: &Path) {
     if let Err(error) = confirm_current(state_dir, current) {
         let path = current_path(state_dir);
@@ -164,8 +166,8 @@ pub(super) fn generations(state_dir: &StateDir) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The directory for the generation after `current`. It does not exist when this returns. The
-/// caller must hold the claim to create a generation.
+/// Returns the directory for the generation after `current`, and removes any leftovers at that
+/// path. The caller must hold the claim to create a generation.
 pub(crate) fn next_generation(
     state_dir: &StateDir,
     current: &Path,
@@ -174,7 +176,8 @@ pub(crate) fn next_generation(
     let name = current.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let number = u64::from_str_radix(&name, 16).map_err(|error| failed(&error))?;
     let dir = current.with_file_name(generation_name(number + 1));
-    // An existing directory must be unfinished, because the generation before it is current.
+    // Any existing directory at this path is an unfinished generation, because the generation
+    // before it is still current.
     match fs::remove_dir_all(&dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(&error)),
         _ => Ok(dir),

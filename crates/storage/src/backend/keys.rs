@@ -1,9 +1,10 @@
 //! Encodes and decodes the keys and values of the state on disk.
 //!
-//! All tables share one tree, and the first byte of a key selects the table. Each value ends with a
-//! CRC-32C of its key and payload, which detects changed bytes and values under the wrong key.
-//! Invalid bytes from a file never cause a panic. docs/internals/STORAGE_FORMAT.md describes the layout.
-//! Numeric codes are assigned by hand and never reused, so all of them stand in this one file.
+//! All tables share one sled tree, and the first byte of a key selects the table. Each value ends
+//! with a CRC-32C of its key and payload, which detects both changed bytes and values stored under
+//! the wrong key. Invalid bytes from a file never cause a panic. docs/internals/STORAGE_FORMAT.md
+//! describes the layout. Table prefixes and names are assigned explicitly and are never reused, so
+//! all of them are defined in this one file.
 
 use std::ops::Range;
 
@@ -16,25 +17,26 @@ use super::engine::Pair;
 use super::pointer::{self, Pointer};
 use crate::base::types::{AuthRows, HashChain, LeaseRow, LogId, MetaChange, RevisionKey, Row};
 
-/// History: one row for each change of a key.
+/// Key prefix of the history table, which has one row for each change of a key.
 const ROW: u8 = b'k';
-/// Leases by ID.
+/// Key prefix of the table of leases, which is keyed by lease ID.
 const LEASE: u8 = b'l';
-/// Single values by name.
+/// Key prefix of the table of single metadata values, which is keyed by name.
 const META: u8 = b'm';
-/// Users by name.
+/// Key prefix of the table of users, which is keyed by name.
 const USER: u8 = b'n';
-/// Roles by name.
+/// Key prefix of the table of roles, which is keyed by name.
 const ROLE: u8 = b'o';
-/// Members (peers) by ID.
+/// Key prefix of the table of members (peers), which is keyed by member ID.
 const MEMBER: u8 = b'p';
-/// IDs of removed members.
+/// Key prefix of the table that lists the IDs of removed members.
 const REMOVED: u8 = b'r';
-/// UUIDs of the members' data directories, by member ID.
+/// Key prefix of the table of the members' storage UUIDs, which is keyed by member ID.
 const UUID: u8 = b'u';
-/// Active alarms.
+/// Key prefix of the table of active alarms.
 const ALARM: u8 = b'x';
-/// Value files by number. Only `values` sees these pairs.
+/// Key prefix of the table of value files, which is keyed by file number. The `values` module hides
+/// these pairs from its callers.
 const FILE: u8 = b'z';
 
 pub(super) const APPLIED: &[u8] = b"mapplied";
@@ -52,8 +54,9 @@ const AUTH_REVISION: &[u8] = b"mauth_revision";
 /// Version of the format that this module defines. A state with a higher version is not opened. Version 1 had
 /// no hash chain, version 2 no users and roles, version 3 no value files.
 pub(crate) const SCHEMA_VERSION: u32 = 4;
-/// The version of a checkpoint within an entry, which earlier releases would take for damage. The next
-/// checkpoint has `SCHEMA_VERSION` again.
+/// The format version of a checkpoint that is made while a log entry is only partly written. Such a
+/// checkpoint needs its own version, because earlier releases would mistake it for damage. The next
+/// regular checkpoint has `SCHEMA_VERSION` again.
 pub(crate) const SCHEMA_WITHIN_ENTRY: u32 = 5;
 
 /// Length of the checksum after each payload.
@@ -119,7 +122,8 @@ pub(crate) fn rows_from(from: RevisionKey) -> Range<Vec<u8>> {
     row_key(from, false)..vec![ROW + 1]
 }
 
-/// The key range of the rows that do not count, if the pair `TALLY` has this value. See
+/// Returns the key range of the rows that belong to a partly written log entry and must be ignored,
+/// given the stored value of the `TALLY` pair. The range is empty if there is no such entry. See
 /// [`Tables::unfinished_after`].
 pub(super) fn unfinished_rows(tally: Option<Bytes>) -> Range<Vec<u8>> {
     let mut tables = Tables::default();
@@ -141,13 +145,14 @@ pub(crate) fn encode_row(row: &Row) -> Pair {
     (key, value)
 }
 
-/// A row in the memory of the database.
+/// A decoded row that borrows its bytes from the database's memory.
 pub(crate) struct RowRef<'a> {
     pub(crate) key: RevisionKey,
     pub(crate) tombstone: bool,
     /// An encoded `KeyValue`.
     pub(crate) kv: &'a [u8],
-    /// If `kv` lacks its value: the length that it has with it.
+    /// The length of the complete `KeyValue` if `kv` was read without its value, and `None` if `kv`
+    /// is complete.
     pub(crate) whole_len: Option<usize>,
 }
 
@@ -157,7 +162,8 @@ pub(crate) fn check_row<'a>(key: &[u8], value: &'a [u8]) -> Result<RowRef<'a>, M
     Ok(RowRef { key: revision, tombstone, kv: verified_payload(key, value)?, whole_len: None })
 }
 
-/// As `check_row`, for a scan that may have skipped the value.
+/// Like `check_row`, but also accepts a pointer, which a scan returns for a row whose value it
+/// skipped.
 pub(crate) fn check_scanned<'a>(key: &[u8], value: &'a [u8]) -> Result<RowRef<'a>, Malformed> {
     if !pointer::is_pointer(value) {
         return check_row(key, value);
@@ -171,7 +177,7 @@ pub(super) fn parse_row_key(key: &[u8]) -> Result<(RevisionKey, bool), Malformed
     key.strip_prefix(&[ROW]).and_then(parse_revision).ok_or(Malformed::Key)
 }
 
-/// As `check_row`. The result shares the memory of `value`.
+/// Like `check_row`, but returns an owned `Row` that shares the memory of `value`.
 pub(crate) fn decode_row(key: &[u8], value: Bytes) -> Result<Row, Malformed> {
     let RowRef { key, tombstone, kv, .. } = check_row(key, &value)?;
     let payload_len = kv.len();
@@ -203,17 +209,17 @@ pub(super) fn verified_payload<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u
     is_intact.then_some(payload).ok_or(Malformed::Checksum)
 }
 
-/// What the tree knows of a value file. Unit: bytes.
+/// The record that the tree stores for each value file. All fields are in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct FileRecord {
     pub(super) len: u64,
-    /// Length of the entries that rows point to.
+    /// The total length of the file's entries that rows still point to.
     pub(super) used: u64,
-    /// Length of their values, uncompressed.
+    /// The total uncompressed length of the values that rows still point to.
     pub(super) uncompressed: u64,
 }
 
-/// The key range of all records of value files. It comes after all other pairs.
+/// The key range of the records of all value files. This range sorts after all other pairs.
 pub(super) fn files_range() -> Range<Vec<u8>> {
     vec![FILE]..vec![FILE + 1]
 }
@@ -291,8 +297,9 @@ pub(crate) fn encode_checkpoint(applied: LogId, chain: HashChain, tally: Tally) 
     ]
 }
 
-/// The same while only some rows of the next entry are written. The rows after `revision` are those, and `tally`
-/// lacks them.
+/// Like `encode_checkpoint`, but for a checkpoint made while the entry after `applied` is only
+/// partly written. The rows after `revision` belong to that entry, and `tally` does not include
+/// them.
 pub(crate) fn encode_checkpoint_within_entry(
     applied: LogId,
     chain: HashChain,
@@ -304,12 +311,13 @@ pub(crate) fn encode_checkpoint_within_entry(
     [applied, chain, encode_schema(SCHEMA_WITHIN_ENTRY), tally]
 }
 
-/// The pair that names the format version.
+/// Encodes the pair that records the format version.
 pub(crate) fn encode_schema(version: u32) -> Pair {
     (SCHEMA.to_vec(), with_checksum(SCHEMA, &version.to_be_bytes()))
 }
 
-/// The pair that records that the state was received from another member, and at which position.
+/// Encodes the pair that records that the state was received from another member, and the log
+/// position at which it was received.
 pub(crate) fn encode_installed(at: LogId) -> Pair {
     (INSTALLED.to_vec(), with_checksum(INSTALLED, &encode_log_id(at)))
 }
@@ -319,12 +327,13 @@ pub(crate) fn is_member_specific(key: &[u8]) -> bool {
     matches!(key, APPLIED | CHAIN | INSTALLED | SCHEMA | TALLY)
 }
 
-/// The pairs of all tables in key order, without those that each member writes for itself.
+/// Encodes all tables as pairs in key order, except the pairs that each member writes for itself.
 pub(crate) fn encode_tables(tables: &Tables) -> Vec<Pair> {
     let mut changes = Vec::new();
     changes.extend(tables.leases.iter().map(|lease| MetaChange::LeasePut(*lease)));
     changes.extend(tables.members.iter().cloned().map(MetaChange::MemberPut));
-    // Only the puts of this change are used. Its removals concern members that are in no table.
+    // Only the puts of `MemberRemove` are used. Its removals can be ignored, because a removed
+    // member is in no other table.
     changes.extend(tables.removed.iter().map(|id| MetaChange::MemberRemove(*id)));
     let uuids = tables.uuids.iter();
     changes.extend(uuids.map(|(id, uuid)| MetaChange::MemberUuid(*id, uuid.clone())));
@@ -344,8 +353,9 @@ pub(crate) fn encode_tables(tables: &Tables) -> Vec<Pair> {
     pairs
 }
 
-/// A checksum over all rows on disk that does not depend on their order. It is flushed together
-/// with the rows, so the next start notices if a leaf of the tree is missing or outdated.
+/// The number of rows on disk, and a checksum over all of them that does not depend on their order.
+/// The tally is flushed together with the rows, so the next start detects a missing or outdated
+/// leaf of the tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Tally {
     pub(crate) rows: u64,
@@ -372,8 +382,8 @@ impl Tally {
     }
 }
 
-/// The part of the sum that comes from one row: a hash of its key and its checksum. The mixing
-/// prevents equal parts of different rows from canceling out.
+/// Returns one row's contribution to the tally's sum: a hash of the row's key and checksum. The
+/// final mixing keeps the contributions of different rows from canceling out.
 fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
     let checksum = &value[value.len().saturating_sub(CHECKSUM_LEN)..];
     let key_hash = u64::from(crc32c::crc32c(key)) << 32;
@@ -386,7 +396,7 @@ fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
 pub struct Tables {
     /// The last applied entry.
     pub applied: LogId,
-    /// The Raft membership, and its entry.
+    /// The log ID of the last Raft membership entry, and the encoded membership.
     pub membership: Option<(LogId, Bytes)>,
     /// The leases, without their keys.
     pub leases: Vec<LeaseRow>,
@@ -396,43 +406,48 @@ pub struct Tables {
     pub members: Vec<Member>,
     /// The ids of removed members.
     pub removed: Vec<u64>,
-    /// The id of each member's data directory, and the marks.
+    /// The storage UUID of each member's data directory, by member ID. The table also stores a few
+    /// cluster-wide facts under reserved IDs such as `RESTORE_MARK`.
     pub uuids: Vec<(u64, Bytes)>,
     /// Users and roles.
     pub auth: AuthRows,
-    /// `None` until the members have agreed on one.
+    /// The cluster version, or `None` until the members have agreed on a version.
     pub cluster_version: Option<String>,
     /// The revision of the last compaction that has begun.
     pub scheduled_compaction: Option<i64>,
     /// The revision of the last compaction that has ended.
     pub finished_compaction: Option<i64>,
-    /// The version of the format.
+    /// The format version of the state, or `None` if the state has no checkpoint.
     pub schema: Option<u32>,
     /// The number and the checksum of the rows.
     pub tally: Tally,
-    /// The rows after this revision belong to an entry that was written in part, and do not count.
+    /// If set, the rows after this revision belong to a partly written log entry and must be
+    /// ignored.
     pub unfinished_after: Option<i64>,
-    /// `None` in a state with format version 1.
+    /// The hash chain at `applied`. `None` in a state with format version 1, which has no chain.
     pub chain: Option<HashChain>,
-    /// Position at which the state was last received from another member; (0, 0) = never.
+    /// The log position at which the state was last received from another member, or (0, 0) if it
+    /// never was.
     pub installed: LogId,
-    /// Length of the rows that format version 3 has left in the tree, but that belong in value files.
+    /// The total length of the long rows that a state of format version 3 still stores in the tree.
+    /// The current format stores such rows in value files.
     pub long_bytes: u64,
 }
 
 impl Tables {
-    /// The store revision, if the newest row has this one. It is never lower than the last compaction, and an
-    /// empty store is at revision 1.
+    /// Returns the store revision, given the revision of the newest row. The store revision is
+    /// never lower than the last compaction, and an empty store is at revision 1.
     pub(crate) fn revision(&self, newest_row: i64) -> i64 {
         newest_row.max(self.compacted().unwrap_or(1)).max(1)
     }
 
-    /// Revision of the last compaction; `None` = never.
+    /// Returns the revision of the last compaction, or `None` if the store was never compacted.
     pub(crate) fn compacted(&self) -> Option<i64> {
         self.scheduled_compaction.max(self.finished_compaction)
     }
 
-    /// The hash chain. If the state has none, a new chain begins at its applied position.
+    /// Returns the state's hash chain. If the state has no chain, a new chain begins at the applied
+    /// position.
     pub(crate) fn hash_chain(&self) -> HashChain {
         self.chain.unwrap_or(HashChain::beginning(self.applied.index))
     }
@@ -582,7 +597,8 @@ pub fn encode_lease(row: &LeaseRow) -> Vec<u8> {
     StoredLease { id, ttl, remaining_ttl }.encode_to_vec()
 }
 
-/// The reverse of [`encode_lease`]. `None` if the bytes are no lease with this id.
+/// Decodes the result of [`encode_lease`]. Returns `None` if the bytes are not a lease with this
+/// id.
 pub fn decode_lease(id: i64, payload: &[u8]) -> Option<LeaseRow> {
     let stored = StoredLease::decode(payload).ok().filter(|stored| stored.id == id)?;
     Some(LeaseRow { id, ttl: stored.ttl, remaining_ttl: stored.remaining_ttl })

@@ -1,4 +1,5 @@
-//! Golden bytes of every key and value on disk, and what the decoders do with damaged ones.
+//! Golden-byte tests for every key and value on disk, and tests of how the decoders handle damaged
+//! input.
 
 use kelson_api::authpb::{Permission, UserAddOptions};
 use kelson_testkit::hex;
@@ -169,8 +170,8 @@ fn a_checkpoint_has_these_bytes() {
     );
 }
 
-/// From this pair, a start recognizes that the member received the state but did not empty its log
-/// before it ended.
+/// A starting member uses this pair to recognize that it had installed a received state, but exited
+/// before it purged its log.
 #[test]
 fn the_origin_of_a_state_has_these_bytes() {
     let (key, value) = encode_installed(LogId { term: 3, index: 9 });

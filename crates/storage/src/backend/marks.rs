@@ -1,5 +1,6 @@
-//! Facts about a data directory that are no part of its log or state. Each is the name of a file in
-//! `member`, so it can be recorded on a full disk, and has no contents that could be damaged.
+//! Marker files, which record facts about a data directory that are not part of its log or state.
+//! Each fact is encoded in the name of a file in `member`, so it can be recorded on a full disk and
+//! does not depend on contents that could be damaged.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -7,18 +8,22 @@ use std::io::Write;
 use super::dir::{DataDir, is_there, sync_dir};
 use crate::base::error::OpenError;
 
-/// The directory was made by a start without data.
+/// The marker file which records that the directory was created by a member that started without
+/// any data.
 const BEGAN_EMPTY: &str = "began-empty";
 
-/// `kelson recover --survivor` has begun, and has not bumped the revision yet.
+/// The marker file which records that `kelson recover --survivor` has begun but has not yet bumped
+/// the revision.
 const RECOVERING: &str = "recovering";
 
 /// Why a member must not take part in its cluster again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fence {
-    /// The member has served with another directory.
+    /// The member has served before with a different data directory, whose data this directory
+    /// lacks.
     Emptied,
-    /// The directory has less than it once had.
+    /// The directory has lost data that it once held, for example because it was replaced by an
+    /// older copy.
     Reverted,
     /// The cluster's log contradicts entries that this member has applied.
     Diverged,
@@ -27,7 +32,8 @@ pub enum Fence {
 impl Fence {
     const ALL: [Self; 3] = [Self::Diverged, Self::Reverted, Self::Emptied];
 
-    /// With the member, because a directory that is still empty may become another one.
+    /// Returns the name of the marker file. The name includes the member ID, because a directory
+    /// that is still empty may later be used by a different member.
     fn file(self, member: u64) -> String {
         match self {
             Self::Emptied => format!("fenced-{member:x}-emptied"),
@@ -38,7 +44,9 @@ impl Fence {
 }
 
 impl DataDir {
-    /// Whether this directory was made by a start without data. Earlier versions do not record that.
+    /// Returns true if this directory was created by a member that started without any data.
+    /// Earlier versions of Kelson do not record this fact, so the result is false for their
+    /// directories.
     ///
     /// # Errors
     /// The directory cannot be read.
@@ -46,7 +54,7 @@ impl DataDir {
         is_there(&self.member_dir().join(BEGAN_EMPTY))
     }
 
-    /// Records it durably.
+    /// Durably records that this directory was created by a member that started without any data.
     ///
     /// # Errors
     /// The directory cannot be written.
@@ -54,7 +62,8 @@ impl DataDir {
         self.mark(BEGAN_EMPTY)
     }
 
-    /// Whether a recovery has begun and not ended.
+    /// Returns true if `kelson recover --survivor` has begun on this directory and has not
+    /// finished.
     ///
     /// # Errors
     /// The directory cannot be read.
@@ -62,7 +71,7 @@ impl DataDir {
         is_there(&self.member_dir().join(RECOVERING))
     }
 
-    /// Records it durably.
+    /// Durably records whether `kelson recover --survivor` is in progress on this directory.
     ///
     /// # Errors
     /// The directory cannot be written.
@@ -81,7 +90,8 @@ impl DataDir {
         sync_dir(self.member_dir())
     }
 
-    /// Why this directory must not serve as `member`.
+    /// Returns the recorded reason why this directory must not serve as the member with the ID
+    /// `member`, or `None` if the directory is not fenced.
     ///
     /// # Errors
     /// The directory cannot be read.
@@ -94,7 +104,7 @@ impl DataDir {
         Ok(None)
     }
 
-    /// Records it durably.
+    /// Durably records that this directory must not serve as the member with the ID `member`.
     ///
     /// # Errors
     /// The directory cannot be written.
@@ -102,7 +112,8 @@ impl DataDir {
         self.mark(&fence.file(member))
     }
 
-    /// Lifts the fence of a member that has left its cluster to go on alone.
+    /// Removes all fences of a member that has left its cluster to continue as a cluster of its
+    /// own.
     ///
     /// # Errors
     /// The directory cannot be written.
@@ -118,7 +129,8 @@ impl DataDir {
         let path = self.member_dir().join(name);
         let mut file =
             File::create(&path).map_err(|error| OpenError::io("create", &path, error))?;
-        // Only for people, and for tools that copy no empty files.
+        // Kelson never reads this text. It is there for operators, and for copying tools that skip
+        // empty files.
         let _may_lack_space = file.write_all(b"Removing this file can lose acknowledged writes.\n");
         sync_dir(self.member_dir())
     }

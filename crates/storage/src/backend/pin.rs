@@ -1,5 +1,6 @@
-//! Lets a running member reach its files only through the directory that it has locked, even if that
-//! is moved or replaced. sled takes nothing but paths, so they go through `/proc/self/fd`.
+//! Pins the data directory, so that a running member reaches its files only through the directory
+//! that it has locked, even if that directory is moved or replaced. sled accepts only paths, not
+//! file descriptors, so pinned paths go through `/proc/self/fd`.
 
 use std::borrow::Cow;
 use std::fs::{self, File};
@@ -12,10 +13,12 @@ use parking_lot::Mutex;
 
 const HANDLES: &str = "/proc/self/fd/";
 
-/// The directories with their names. They stay open, so that a path never comes to mean another file.
+/// The pinned directories and their original paths. The directories are never closed, so that the
+/// file descriptor in a pinned path is never reused for another file.
 static PINNED: Mutex<Vec<(File, PathBuf)>> = Mutex::new(Vec::new());
 
-/// A path that will always name the directory that `dir` names now; `dir` itself without `/proc`.
+/// Returns a path that will always refer to the directory that `dir` refers to now. If `/proc` is
+/// not available, returns `dir` itself.
 pub(super) fn pin(dir: &Path) -> io::Result<PathBuf> {
     let handle = File::open(dir)?;
     let pinned = PathBuf::from(format!("{HANDLES}{}", handle.as_raw_fd()));
@@ -26,7 +29,7 @@ pub(super) fn pin(dir: &Path) -> io::Result<PathBuf> {
     Ok(pinned)
 }
 
-/// Whether a path names this open file.
+/// Returns true if `path` currently refers to the open `file`.
 pub(super) fn names_file(path: &Path, file: &File) -> io::Result<bool> {
     let named = match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -35,13 +38,14 @@ pub(super) fn names_file(path: &Path, file: &File) -> io::Result<bool> {
     file.metadata().map(|open| (open.dev(), open.ino()) == (named.dev(), named.ino()))
 }
 
-/// The directory of its file system that the mount containing `dir` shows. For a bind mount, that is the current
-/// path of its source. `None` if `/proc` does not tell.
+/// Returns the root of the mount that contains `dir`, as a path within the mounted file system. For
+/// a bind mount, that is the current path of the mount's source. Returns `None` if `/proc` does not
+/// provide the information.
 pub(super) fn mount_root(dir: &Path) -> Option<String> {
     let handle = File::open(dir).ok()?;
     let about = fs::read_to_string(format!("/proc/self/fdinfo/{}", handle.as_raw_fd())).ok()?;
     let id = about.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim();
-    // A host can have thousands of mounts, so the table is read only up to this one.
+    // A host can have thousands of mounts, so stop reading the table at the matching line.
     let table = BufReader::new(File::open("/proc/self/mountinfo").ok()?);
     table.split(b'\n').map_while(Result::ok).find_map(|line| {
         let line = String::from_utf8_lossy(&line);
@@ -50,7 +54,8 @@ pub(super) fn mount_root(dir: &Path) -> Option<String> {
     })
 }
 
-/// A message with the paths that the operator knows in the place of pinned ones.
+/// Replaces the pinned `/proc/self/fd` paths in a message with the original paths, which the
+/// operator recognizes.
 #[must_use]
 pub fn with_real_paths(text: &str) -> Cow<'_, str> {
     let Some((head, rest)) = text.split_once(HANDLES) else { return text.into() };

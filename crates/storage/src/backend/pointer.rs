@@ -1,7 +1,8 @@
-//! What the tree has in place of a long row: the row without its value, and where that value is.
+//! Pointers, which the tree stores in place of long rows. A pointer consists of the row without its
+//! value, and the location of the value in a value file.
 //!
-//! A pointer begins with a zero, which begins no `KeyValue`. It ends with the checksum of the whole
-//! row, so that the tally needs no value.
+//! A pointer begins with a zero byte, which no encoded `KeyValue` begins with. A pointer ends with
+//! the checksum of the whole row, so that the tally can be computed without reading the value.
 
 use std::ops::Range;
 use std::sync::Weak;
@@ -11,22 +12,24 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use crate::base::address::{Address, SharedFile};
 use crate::base::row::{self, VALUE};
 
-/// Longest value of a pair that stays in the tree. This bounds the bytes of a leaf, and so the
-/// memory of sled's cache and the cost of a changed leaf. Unit: bytes.
+/// The longest value of a pair that is stored inline in the tree. This limit bounds the size of a
+/// leaf, and therefore the memory of sled's cache and the cost of rewriting a changed leaf.
+/// Unit: bytes.
 pub(crate) const INLINE_MAX: usize = 512;
-/// Longest part of a row that stays in its pointer. Unit: bytes.
+/// The maximum length of a row without its value that a pointer can hold. Unit: bytes.
 const KEPT_MAX: usize = INLINE_MAX - 48;
 const CHECKSUM_LEN: usize = 4;
-/// Length of the zero and the pointer's own checksum.
+/// The length of a pointer's header: the leading zero byte and the pointer's own checksum.
 const HEAD_LEN: usize = 1 + CHECKSUM_LEN;
 
-/// Where a value is.
+/// The location of a value in the value files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Location {
     pub(crate) file: u64,
-    /// Position of its first byte in the file.
+    /// The offset of the value's first byte in the file.
     pub(crate) offset: u64,
-    /// Its length in the file. It is compressed if this is below `len`.
+    /// The length of the value in the file. The value is compressed if `stored_len` is less than
+    /// `len`.
     pub(crate) stored_len: u32,
     pub(crate) len: u32,
 }
@@ -35,7 +38,8 @@ pub(crate) struct Location {
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Pointer<'a> {
     pub(crate) location: Location,
-    /// Where the field with the value belongs in `kept`. `None` if the file has the whole row.
+    /// The offset in `kept` at which the value field must be inserted to restore the row. `None` if
+    /// the value file holds the whole row.
     field_at: Option<usize>,
     /// The row without its value.
     pub(crate) kept: &'a [u8],
@@ -47,22 +51,26 @@ pub(crate) fn is_pointer(stored: &[u8]) -> bool {
     stored.len() > CHECKSUM_LEN && stored[0] == 0
 }
 
-/// Whether a row with its checksum needs a pointer.
+/// Returns true if an encoded row, including its checksum, must be stored in a value file and
+/// replaced by a pointer.
 pub(crate) fn is_long(value: &[u8]) -> bool {
     value.len() > INLINE_MAX || is_pointer(value)
 }
 
-/// A row with its checksum, divided between the tree and a file.
+/// An encoded row and its checksum, split into the part that stays in the tree and the part that
+/// moves to a value file.
 pub(crate) struct SplitRow<'a> {
     value: &'a [u8],
-    /// The bytes for the file.
+    /// The range of the bytes that move to the value file.
     moved: Range<usize>,
-    /// Where the tag and the length before them begin.
+    /// The offset of the protobuf tag and length that precede the moved value. `None` if the whole
+    /// row moves.
     field_at: Option<usize>,
 }
 
 impl<'a> SplitRow<'a> {
-    /// `value` must be long. A row with a long key or an unusual form goes to the file as a whole.
+    /// Splits an encoded row for which `is_long` is true. A row with a long key or a nonstandard
+    /// encoding moves to the value file as a whole.
     pub(crate) fn of(value: &'a [u8]) -> Self {
         let row = &value[..value.len() - CHECKSUM_LEN];
         let field = row::parse(row).and_then(|parsed| {
@@ -87,14 +95,16 @@ impl<'a> SplitRow<'a> {
         u32::from_le_bytes(*self.value.last_chunk().expect("the row is long"))
     }
 
-    /// The pointer for the pair with this key.
+    /// Encodes the pointer that replaces this row under `key`, once the moved bytes are stored at
+    /// `location`.
     pub(crate) fn pointer(&self, key: &[u8], location: Location) -> Vec<u8> {
         let kept = [&self.value[..self.field_at.unwrap_or(0)], &self.value[self.moved.end..]];
         encode(key, location, self.field_at, kept)
     }
 }
 
-/// The parts of `rest` together are the row without its value, and the checksum of the whole row.
+/// Encodes a pointer. The two slices of `rest`, concatenated, are the row without its value
+/// followed by the checksum of the whole row.
 fn encode(key: &[u8], location: Location, field_at: Option<usize>, rest: [&[u8]; 2]) -> Vec<u8> {
     let mut out = Vec::with_capacity(32 + rest[0].len() + rest[1].len());
     out.resize(HEAD_LEN, 0);
@@ -110,7 +120,7 @@ fn encode(key: &[u8], location: Location, field_at: Option<usize>, rest: [&[u8];
 }
 
 impl<'a> Pointer<'a> {
-    /// Returns `None` if the pointer is damaged.
+    /// Decodes the pointer stored under `key`. Returns `None` if the pointer is damaged.
     pub(crate) fn decode(key: &[u8], stored: &'a [u8]) -> Option<Self> {
         let (head, mut rest) = stored.split_at_checked(HEAD_LEN)?;
         if head[1..] != checksum(key, rest) {
@@ -128,7 +138,8 @@ impl<'a> Pointer<'a> {
         fits.then_some(Self { location, field_at, kept, row_checksum })
     }
 
-    /// Whether `kept` has the key and the revisions of the row.
+    /// Returns true if `kept` holds the row's key and revisions, so that only the value is in the
+    /// value file.
     pub(crate) fn has_fields(&self) -> bool {
         self.field_at.is_some()
     }
@@ -137,17 +148,19 @@ impl<'a> Pointer<'a> {
         u32::from_le_bytes(*self.row_checksum)
     }
 
-    /// Whether the file has only the value, and has it compressed.
+    /// Returns true if the value file holds only the row's value, and that value is compressed.
     pub(crate) fn has_compressed_value(&self) -> bool {
         self.has_fields() && self.location.stored_len < self.location.len
     }
 
-    /// The pointer for the same row with its value in another place.
+    /// Encodes a new pointer for the same row, whose value has moved to `location`.
     pub(crate) fn moved_to(&self, key: &[u8], location: Location) -> Vec<u8> {
         encode(key, location, self.field_at, [self.kept, self.row_checksum])
     }
 
-    /// The address of the value of the pair with this key, if its file has only the value.
+    /// Returns the address from which the value can be read directly. `key` is the key under which
+    /// this pointer is stored. Returns `None` if the value file holds the whole row instead of only
+    /// the value.
     pub(crate) fn address(&self, key: &[u8], file: Weak<SharedFile>) -> Option<Address> {
         let Location { offset, stored_len, len, .. } = self.location;
         let (front, rest) = self.kept.split_at(self.field_at?);
@@ -166,7 +179,8 @@ impl<'a> Pointer<'a> {
         self.kept.len() + head + len as usize
     }
 
-    /// The row with its checksum. `read` appends the bytes from the file.
+    /// Reassembles the complete row, followed by its checksum. `read` must append the bytes from
+    /// the value file to its argument.
     pub(crate) fn restore<E>(
         &self,
         read: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
@@ -184,7 +198,7 @@ impl<'a> Pointer<'a> {
     }
 }
 
-/// The tag and the length before a value.
+/// Encodes the protobuf tag and length that precede a value of `len` bytes.
 fn field_head(len: usize) -> Vec<u8> {
     let mut head = vec![VALUE];
     encode_varint(len as u64, &mut head);
@@ -195,13 +209,14 @@ fn checksum(key: &[u8], rest: &[u8]) -> [u8; CHECKSUM_LEN] {
     crc32c::crc32c_append(crc32c::crc32c(key), rest).to_le_bytes()
 }
 
-/// Any bytes as a pointer with a correct checksum, for fuzz targets.
+/// Prefixes arbitrary bytes with a pointer header that has a correct checksum. Fuzz targets use
+/// this to get past the checksum.
 pub(crate) fn with_valid_checksum(key: &[u8], rest: &[u8]) -> Vec<u8> {
     [&[0], checksum(key, rest).as_slice(), rest].concat()
 }
 
-/// Body of the fuzz target: any bytes come back from a pointer as they were, and no pointer causes
-/// a panic.
+/// Body of the fuzz target. It checks that decoding a pointer never panics, and that arbitrary
+/// bytes survive the round trip through a pointer unchanged.
 pub(crate) fn fuzz(data: &[u8]) {
     let _ =
         Pointer::decode(b"k", &with_valid_checksum(b"k", data)).map(|pointer| pointer.row_len());

@@ -1,6 +1,7 @@
-//! Turns read errors into ordinary damage, for `--skip-damaged`. A view of a member's directory has a link to
-//! each file that can be read, and a copy of each other file with zeros in place of its bad blocks. The
-//! checksums then find those blocks like any other damage.
+//! Turns I/O errors into ordinary data damage, for `--skip-damaged`. This module builds a view of a
+//! member's directory, which has a symbolic link to each fully readable file, and a copy of each
+//! other file with zeros in place of its bad blocks. The checksums then detect those blocks like
+//! any other damage.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,12 +11,13 @@ use std::path::{Path, PathBuf};
 use super::recover::SET_ASIDE;
 use crate::base::error::{OpenError, is_bad_block};
 
-/// The unit in which the kernel reads and fails.
+/// The granularity at which the kernel reads a file and reports read errors. Unit: bytes.
 const BLOCK_BYTES: u64 = 4096;
 const READ_BYTES: usize = 1 << 20;
 
-/// Creates the view of the directory `from` as `to`. Returns the paths below `from` that have bad blocks. A file
-/// or directory of which nothing can be read is missing in the view. Blocking.
+/// Creates the directory `to` as a readable view of the directory `from`. Returns the paths below
+/// `from` that have bad blocks. A file or directory that cannot be read at all is left out of the
+/// view. This call blocks.
 ///
 /// # Errors
 /// A file cannot be read for another reason, or the view cannot be written.
@@ -31,7 +33,7 @@ fn add(from: &Path, to: &Path, unreadable: &mut Vec<PathBuf>) -> Result<(), Open
         Ok(Readable::Whole) => {}
         Ok(Readable::Partly) => unreadable.push(from.to_owned()),
         Err(error) if is_bad_block(&error) => unreadable.push(from.to_owned()),
-        // A dangling link.
+        // Skip a dangling symbolic link.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(OpenError::io("copy", from, error)),
     }
@@ -45,7 +47,8 @@ enum Readable {
     Partly,
 }
 
-/// Adds a file, or adds an empty directory and lists the `children` that belong into it.
+/// Adds one file or directory to the view. A directory is created empty, and the names of its
+/// entries are appended to `children`.
 fn add_one(from: &Path, to: &Path, children: &mut Vec<PathBuf>) -> io::Result<Readable> {
     let about = fs::metadata(from)?;
     if about.is_dir() {

@@ -16,13 +16,14 @@ use crate::base::types::Fatal;
 
 /// A rewrite must free at least this many bytes (two blocks). Unit: bytes.
 const REWRITE_GAIN_MIN: u64 = 8 << 10;
-/// So many times, the copy catches up with the writes that arrived while it caught up the time before. Then
-/// writes wait for it.
+/// The maximum number of extra rounds in which the copy catches up with the writes that arrived
+/// during the previous round. After the last round, new writes wait until the copy has caught up.
 const ROUNDS: u32 = 4;
-/// Pairs of the tables that are compared at once.
+/// The number of table pairs that `update_tables` compares in one batch.
 const TABLE_PAIRS: usize = 4096;
 
-/// Why the files of the state stay as they are, although a rewrite might shrink them.
+/// The reason why a defragmentation left the state's files unchanged, although a rewrite might have
+/// shrunk them.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DefragmentError {
     /// The disk has no room for a copy.
@@ -33,9 +34,9 @@ pub enum DefragmentError {
         free_bytes >> 20
     )]
     NoRoom {
-        /// What the disk has free without the copy.
+        /// The free disk space, counting any partial copy as free.
         free_bytes: u64,
-        /// The copy, and what must stay free beside it.
+        /// The size of the copy plus the space that must remain free next to it.
         needed_bytes: u64,
     },
     /// The directory of the copy cannot be made.
@@ -46,34 +47,37 @@ pub enum DefragmentError {
     Stopped(#[from] Fatal),
 }
 
-/// What is known of the database that a rewrite copies.
+/// The known sizes of the database that a rewrite copies, from which the size of the copy is
+/// estimated.
 #[derive(Clone, Copy)]
 pub(crate) struct Contents {
-    /// The length of the rows that an older format has in its tree.
+    /// The total length of the long rows that an older format stores inline in the tree.
     pub(crate) long_bytes: u64,
     /// The length of all rows; `u64::MAX` if it is not known.
     pub(crate) data_bytes: u64,
-    /// The bytes of its value files that no row needs.
+    /// The number of bytes in the value files that no row refers to.
     pub(crate) unused_bytes: u64,
 }
 
-/// The database that a rewrite copies. Meanwhile it may gain rows and change its tables, but loses no row.
+/// The database that a rewrite copies. During the rewrite the database may gain rows and its tables
+/// may change, but no row is removed.
 pub(crate) trait Original {
     fn backend(&mut self) -> &mut dyn Backend;
 
-    /// The revision of its newest row.
+    /// Returns the revision of the newest row in the database.
     fn revision(&self) -> i64 {
         0
     }
 
     fn note_copied(&mut self, _bytes: u64) {}
 
-    /// False = the copy is not wanted any more.
+    /// Returns false if the rewrite should be cancelled.
     fn is_wanted(&self) -> bool {
         true
     }
 
-    /// Writes what waits. False = the copy is not wanted any more.
+    /// Writes pending changes to the database between two steps of the copy. Returns false if the
+    /// rewrite should be cancelled.
     fn keep_up(&mut self) -> Result<bool, EngineError> {
         Ok(true)
     }
@@ -82,7 +86,7 @@ pub(crate) trait Original {
     fn settle(&mut self) -> Result<Option<Tally>, EngineError>;
 }
 
-/// A database that nobody writes to.
+/// A source database that receives no writes during the rewrite, together with its tally.
 impl Original for (&mut Box<dyn Backend>, Tally) {
     fn backend(&mut self) -> &mut dyn Backend {
         self.0.as_mut()
@@ -93,10 +97,11 @@ impl Original for (&mut Box<dyn Backend>, Tally) {
     }
 }
 
-/// Lets the original take writes while its rows are copied, but not for ever: writers may be faster than the
-/// copy, or add a row during each of its syncs.
+/// Limits how long the source database keeps accepting writes while its rows are copied. Without a
+/// limit the copy might never finish, because writers may be faster than the copy, or may add a row
+/// during each of the copy's fsyncs.
 struct Chase {
-    /// The round ends when the copy has the rows up to here.
+    /// The current round ends when the copy contains all rows up to this revision.
     revision: i64,
     rounds_left: u32,
 }
@@ -106,7 +111,8 @@ impl Chase {
         Self { revision: old.revision(), rounds_left: ROUNDS }
     }
 
-    /// As [`Original::keep_up`].
+    /// Calls [`Original::keep_up`], unless all rounds are used up. Returns false if the rewrite
+    /// should be cancelled.
     fn keep_up(&mut self, old: &mut dyn Original, cursor: &Cursor) -> Result<bool, EngineError> {
         if cursor.revision() >= self.revision && old.revision() > self.revision {
             let Some(rounds_left) = self.rounds_left.checked_sub(1) else {
@@ -118,7 +124,8 @@ impl Chase {
     }
 }
 
-/// Gives a copy with the tally `rows` all that was written since it began. False = it was given up.
+/// Brings the copy `new`, whose rows have the tally `rows`, up to date with everything written to
+/// `old` since the copy began. Returns false if the rewrite was cancelled or the disk is too full.
 fn catch_up(
     old: &mut dyn Original,
     new: &mut dyn Backend,
@@ -178,10 +185,12 @@ fn update_tables(old: &mut dyn Backend, new: &mut dyn Backend) -> Result<bool, E
     Ok(has_changed)
 }
 
-/// A new generation that replaced the old one: its directory and its handle.
+/// The directory and the handle of the new generation that replaced the old generation, or `None`
+/// if the old generation stays current.
 type Rewritten = Option<(PathBuf, Box<dyn Backend>)>;
 
-/// Demands room for a copy of `copy_bytes`, of which the disk already holds `written_bytes`.
+/// Fails with `NoRoom` unless the disk has room for a copy of `copy_bytes`, of which
+/// `written_bytes` are already written.
 fn demand_room(dir: &Path, copy_bytes: u64, written_bytes: u64) -> Result<(), DefragmentError> {
     let Some(disk) = DiskSpace::of(dir) else { return Ok(()) };
     let spare_bytes = left_by_copies(&disk);
@@ -193,7 +202,8 @@ fn demand_room(dir: &Path, copy_bytes: u64, written_bytes: u64) -> Result<(), De
     Ok(())
 }
 
-/// Opens a database while the member runs. The watchdog checks the opening and all later calls.
+/// Opens a database in a running member. The watchdog monitors the opening and all later calls for
+/// hangs.
 pub(crate) fn open_watched(
     dir: &Path,
     cache_bytes: u64,
@@ -207,8 +217,8 @@ pub(crate) fn open_watched(
 /// the old files or converts an older format.
 ///
 /// `current` is the directory of the current generation, and `old` is its handle. Returns the
-/// directory and the handle of the new generation, which comes from `open`. After the inner error, the old
-/// generation serves on.
+/// directory of the new generation and its handle, which `open` creates. A `DefragmentError` is not
+/// fatal: the old generation remains in use.
 pub(crate) fn rewrite(
     state_dir: &StateDir,
     current: &Path,
@@ -221,7 +231,8 @@ pub(crate) fn rewrite(
         Err(error) => return Ok(Err(DefragmentError::NoDirectory(error.to_string()))),
     };
     let before = used_bytes(current);
-    // Values in a leaf compress beside their neighbors, which may be far better than each on its own.
+    // Add `long_bytes`, because values that an older format compressed together in a leaf may take
+    // far more space once each value is compressed separately.
     let expected = data_bytes.min(before.saturating_sub(unused_bytes) + long_bytes);
     if let Err(no_room) = demand_room(&state_dir.path, expected, 0) {
         return Ok(Err(no_room));
@@ -229,7 +240,8 @@ pub(crate) fn rewrite(
     failpoint::hit("defragBeforeCopy");
     let mut copy = DatabaseCopy::begin(|| open(&dir), state_dir.cache_bytes)?;
     let discard = || fs::remove_dir_all(&dir).map_err(|error| failed(&error));
-    // The copy may be larger than expected, and the log and other programs take space meanwhile.
+    // Check the free space again at each step. The copy may be larger than expected, and the log
+    // and other programs use up space in the meantime.
     let no_room = OnceCell::new();
     let has_room = |old: &mut dyn Original| {
         let written = used_bytes(&dir);

@@ -1,5 +1,5 @@
-//! Copies what can be read of a damaged state into a new one, for an operator who has no sound copy. The
-//! damaged files stay as they are.
+//! Copies the readable parts of a damaged state into a new state, for an operator who has no
+//! undamaged copy. The damaged files are not modified.
 
 use std::io;
 use std::ops::Range;
@@ -21,24 +21,25 @@ use crate::base::row;
 
 const CACHE_BYTES: u64 = 16 << 20;
 const WRITTEN_BYTES: u64 = 128 << 20;
-/// Limits for one write, in pairs and bytes.
+/// The size limits of one batch that is written to the copy, in pairs and in bytes.
 const STEP_PAIRS: usize = 4096;
 const STEP_BYTES: usize = 4 << 20;
 
-/// What the copy lacks.
+/// Describes the data that was lost, and is therefore missing from the salvaged copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Salvaged {
-    /// The revision and the key of each row whose value is lost. The copy has it with an empty value, so that
-    /// later entries of the log find its revisions.
+    /// The revision and the key of each row whose value is lost. The copy contains these rows with
+    /// empty values, so that later log entries still find the revisions of these keys.
     pub emptied: Vec<(i64, Bytes)>,
-    /// At least this many rows are lost together with their keys.
+    /// A lower bound on the number of rows that are lost completely, including their keys.
     pub unknown_rows: u64,
-    /// The revisions before and after each run of those rows; `None` if no row follows.
+    /// The revisions before and after each run of completely lost rows. The second revision is
+    /// `None` if no row follows the run.
     pub gaps: Vec<(i64, Option<i64>)>,
 }
 
-/// Copies the state of the directory `member` named `from` into that named `to`, which has none. Returns `None`
-/// if there is no state. Blocking.
+/// Salvages the state in the `member` directory `from` into the `member` directory `to`, which must
+/// not have a state yet. Returns `None` if `from` has no state. This call blocks.
 ///
 /// # Errors
 /// The tables are damaged, such as those of the users, or a file cannot be read or written.
@@ -61,7 +62,8 @@ pub fn salvage_state(from: &Path, to: &Path) -> Result<Option<Salvaged>, OpenErr
     if tables.schema.is_none_or(|schema| schema > keys::SCHEMA_WITHIN_ENTRY) {
         return Err(lost_tables(&damaged, "it has no checkpoint of a known format"));
     }
-    // An outdated leaf can hide missing rows behind rows that a compaction had removed.
+    // An outdated leaf may contain rows that a compaction had removed, and these rows can hide
+    // missing rows from the count. So a different tally means that at least one row is lost.
     let differs = found != tables.tally;
     salvaged.unknown_rows = tables.tally.rows.saturating_sub(tally.rows).max(differs.into());
     waiting.extend(keys::encode_tables(&tables));
@@ -72,7 +74,8 @@ pub fn salvage_state(from: &Path, to: &Path) -> Result<Option<Salvaged>, OpenErr
     Ok(Some(salvaged))
 }
 
-/// The current generation, or the only one if `CURRENT` does not tell.
+/// Returns the current generation, or the only existing generation if `CURRENT` is missing or
+/// damaged.
 fn generation(state_dir: &StateDir) -> Result<Option<PathBuf>, OpenError> {
     match current_generation(state_dir) {
         Ok(Some(dir)) => return Ok(Some(dir)),
@@ -95,19 +98,20 @@ fn lost_tables(path: &Path, reason: impl ToString) -> OpenError {
     OpenError::Damaged { path: path.to_owned(), reason: reason.to_string(), advice }
 }
 
-/// The pairs of a damaged generation, as far as they have been read.
+/// The progress of reading a damaged generation, and the pairs recovered from it so far.
 struct Reading<'a> {
     dir: &'a Path,
     values: LooseValues,
-    /// Rows for the next write.
+    /// The recovered rows that are buffered for the next write.
     waiting: Vec<Pair>,
     waiting_bytes: usize,
     tables: Tables,
-    /// The rows of the copy.
+    /// The tally of the rows as they are written to the copy.
     tally: Tally,
-    /// The same rows as the damaged tree has them.
+    /// The tally of the same rows as they are stored in the damaged tree.
     found: Tally,
-    /// See `keys::unfinished_rows`.
+    /// The key range of the rows of a partly written log entry, which are skipped. See
+    /// `keys::unfinished_rows`.
     unfinished: Range<Vec<u8>>,
     revision: i64,
     salvaged: Salvaged,
@@ -129,7 +133,8 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// After a damaged leaf, continues with the next leaf.
+    /// Reads all pairs, and passes the recovered rows to `write` in batches. A damaged leaf of rows
+    /// is skipped, and reading continues with the next leaf.
     fn read_all(
         &mut self,
         write: &mut dyn FnMut(Vec<Pair>) -> Result<(), OpenError>,

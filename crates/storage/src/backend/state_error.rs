@@ -1,4 +1,5 @@
-//! What can be wrong with a state on disk, and what that means for a start.
+//! The errors that reading a state from disk can produce, and their conversion into the errors that
+//! a starting member reports.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,13 +13,15 @@ pub(super) enum StateError {
     /// The contents are damaged.
     #[error("{reason}")]
     Damaged { path: PathBuf, reason: String },
-    /// A newer version of Kelson wrote it and can open it, so it stays in place.
+    /// A newer version of Kelson wrote the state. That version can still open the state, so the
+    /// state is left in place.
     #[error("{reason}")]
     Newer { path: PathBuf, reason: String },
-    /// Another attempt may be able to open it, so it stays in place.
+    /// The state cannot be used now, but a later attempt may succeed, so the state is left in
+    /// place.
     #[error("{reason}")]
     Refused { path: PathBuf, reason: String },
-    /// The system could not read it, so its contents are unknown.
+    /// The operating system failed to read the state, so its condition is unknown.
     #[error("{source}")]
     Unread { path: PathBuf, source: io::Error },
 }

@@ -13,7 +13,7 @@ use super::{Backend, EngineError, Pair, Pairs, Stored, Values};
 /// The contents of the simulated disk.
 pub(crate) type DurableImage = Arc<BTreeMap<Vec<u8>, Bytes>>;
 
-/// A call that changes data. Calls are recorded in order.
+/// A call that modifies the database. Calls are recorded in order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum BackendCall {
     Write { puts: usize },
@@ -34,7 +34,7 @@ struct FaultyDisk {
     flush_bytes: u64,
 }
 
-/// A handle. Clones share one disk.
+/// A handle to the simulated database. All clones share one simulated disk.
 #[derive(Clone, Default)]
 pub(crate) struct FaultyBackend {
     disk: Arc<Mutex<FaultyDisk>>,
@@ -49,7 +49,8 @@ impl FaultyBackend {
         backend
     }
 
-    /// Makes the changing call with this number (counted from 0), and all later ones, fail.
+    /// Makes the modifying call with this number (counted from 0) fail, and all later modifying
+    /// calls too.
     pub(crate) fn fail_at(&self, call: usize) {
         self.disk.lock().fail_at = Some(call);
     }
@@ -59,7 +60,7 @@ impl FaultyBackend {
         self.disk.lock().flush_bytes = bytes;
     }
 
-    /// All changing calls so far, each with the durable data after it.
+    /// Returns all modifying calls so far, each with the data that was durable after the call.
     pub(crate) fn calls(&self) -> Vec<(BackendCall, DurableImage)> {
         self.disk.lock().calls.clone()
     }

@@ -5,8 +5,9 @@
 //!   list of records that say where a leaf is stored.
 //! - `slabs/N` is an array of slots of N bytes. A slot holds one compressed leaf.
 //!
-//! Frames and slots end with a CRC-32. The checksum also locates a single flipped bit, which [`mend`] corrects.
-//! A wrong correction fails the checksums of Kelson's own pairs.
+//! Frames and slots end with a CRC-32. The checksum can also locate a single flipped bit, which
+//! [`mend`] then corrects. If a correction is wrong, the checksums of Kelson's own pairs detect
+//! that.
 
 use std::io::Read;
 
@@ -16,7 +17,8 @@ use super::Stored;
 const POLYNOMIAL: u32 = 0xedb8_8320;
 /// sled applies this mask to each checksum, so that a block of zeros is invalid.
 const MASK: u32 = 0xaf;
-/// A frame begins with its length in six bytes, and the checksum of the length in two.
+/// The length of a frame's header, which holds the frame's length in six bytes and a checksum of
+/// that length in two bytes.
 const HEAD_BYTES: usize = 8;
 const CHECKSUM_BYTES: usize = 4;
 const SLABS: u8 = 78;
@@ -24,12 +26,14 @@ const SLABS: u8 = 78;
 /// The position of a leaf in the slabs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Slot {
-    /// The size of the slot, which is also the name of its file.
+    /// The size of the slot in bytes, which is also the name of the slab file that contains the
+    /// slot.
     pub(super) bytes: u64,
     pub(super) number: u64,
 }
 
-/// One change of the metadata.
+/// One record of sled's metadata, which says where a leaf is now stored, or that the leaf was
+/// freed.
 pub(super) struct Record {
     pub(super) leaf_id: u64,
     pub(super) collection: u64,
@@ -44,7 +48,7 @@ pub(super) struct Leaf {
     /// The first key after the range. `None` in the last leaf.
     pub(super) end: Option<Stored>,
     pub(super) pairs: Vec<(Stored, Stored)>,
-    /// The number of changes of this leaf so far.
+    /// The number of times that this leaf has been modified.
     pub(super) version: u64,
 }
 
@@ -64,7 +68,8 @@ pub(super) fn is_intact(block: &[u8]) -> bool {
     parts.is_some_and(|(data, stored)| crc32fast::hash(data) ^ MASK == u32::from_le_bytes(*stored))
 }
 
-/// Flips the one bit, if there is one, that keeps a block from matching the checksum at its end.
+/// Corrects a single-bit error in a block that ends with its checksum. The block is left unchanged
+/// if it is intact, or if no single flipped bit explains the mismatch.
 pub(super) fn mend(block: &mut [u8]) {
     let Some((data, stored)) = block.split_last_chunk_mut::<CHECKSUM_BYTES>() else { return };
     let actual = crc32fast::hash(data) ^ MASK;
@@ -73,7 +78,8 @@ pub(super) fn mend(block: &mut [u8]) {
         *stored = actual.to_le_bytes();
         return;
     }
-    // `effect` is the difference that the last bit makes, and then that of each earlier bit.
+    // `effect` is the change of the checksum that flipping one bit causes. The loop computes it for
+    // the last bit first, and then for each earlier bit.
     let mut effect = POLYNOMIAL;
     for bit in (0..data.len() * 8).rev() {
         if effect == difference {
@@ -88,7 +94,8 @@ fn head_of(bytes: &[u8]) -> Option<u64> {
     bytes.first_chunk().map(|head| u64::from_le_bytes(*head))
 }
 
-/// The length of a whole frame with this head. `None` if the head fails its checksum.
+/// Returns the total length of the frame with the header `head`, or `None` if the header fails its
+/// checksum.
 fn frame_len(head: u64) -> Option<usize> {
     let is_valid = crc32fast::hash(&head.to_le_bytes()[..6]) as u16 == (head >> 48) as u16;
     is_valid.then_some(HEAD_BYTES + (head << 16 >> 16) as usize + CHECKSUM_BYTES)
@@ -99,7 +106,8 @@ fn frame_at(bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(..frame_len(head_of(bytes)?)?).filter(|frame| is_intact(frame))
 }
 
-/// The frames of a file up to the first invalid one. sled takes that frame for a torn write.
+/// Returns the frames of a file that precede the first invalid frame. sled treats an invalid frame
+/// as a torn write, and also stops there.
 pub(super) fn frames(mut file: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || frame_at(file).inspect(|frame| file = &file[frame.len()..]))
 }
@@ -167,7 +175,8 @@ fn parse_leaf(mut rest: &[u8]) -> Option<Leaf> {
     let rest = &mut rest;
     let low_key = take_bytes(rest)?;
     let end = if *rest.split_off_first()? == 0 { None } else { Some(take_bytes(rest)?) };
-    // This release of sled has a field for the length of a common prefix, but never sets it.
+    // This release of sled has a field for the length of a common key prefix, but always leaves it
+    // at 0.
     take_number(rest).filter(|prefix_len| *prefix_len == 0)?;
     let pairs = (0..take_number(rest)?).map(|_| Some((take_bytes(rest)?, take_bytes(rest)?)));
     let pairs = pairs.collect::<Option<_>>()?;
@@ -227,7 +236,8 @@ mod tests {
     fn arbitrary_bytes_cause_no_panic() {
         let mut rng = fastrand::Rng::with_seed(1);
         for len in 0..400 {
-            // Mostly zeros, so that some lengths are valid.
+            // Generate mostly zeros, so that some of the length fields are small enough to be
+            // valid.
             let mut byte = || if rng.u8(..8) == 0 { rng.u8(..12) } else { 0 };
             fuzz(&Vec::from_iter((0..len).map(|_| byte())));
         }

@@ -1,8 +1,9 @@
 //! The embedded database as a trait: an ordered map of byte strings, whose writes become durable
 //! together at `flush`.
 //!
-//! Members use sled. Checks and tools read its files without sled, so that nothing changes. Tests use an in-memory implementation that can lose power and fail on demand.
-//! Only this module calls sled, and nothing in it interprets keys or values.
+//! Members use sled. Checks and tools read sled's files without running sled, so that no file is
+//! modified. Tests use an in-memory implementation that can lose power and fail on demand. Only
+//! this module calls sled, and this module does not interpret keys or values.
 
 #[cfg(test)]
 pub(crate) mod faulty;
@@ -22,8 +23,9 @@ use rustix::io::Errno;
 use crate::base::address::{Address, SharedFile};
 use crate::base::compressed::CompressedValue;
 
-/// An error of the database. It is final: the caller reports it and ends the process, or, while
-/// opening, may set the directory aside.
+/// An error of the database. Such an error is never retried: the caller reports it and ends the
+/// process, or, if the database was being opened, may treat the state as damaged and move its
+/// directory aside.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{doing}: {cause}")]
 pub(crate) struct EngineError {
@@ -31,16 +33,17 @@ pub(crate) struct EngineError {
     pub(crate) cause: String,
 }
 
-/// System errors that the contents of a directory can cause: a file is missing or has the wrong
-/// type, or damaged data leads to an invalid offset. All other system errors say nothing about the
-/// files.
+/// The operating system errors that damaged contents of a directory can cause: a file is missing or
+/// has the wrong type, or damaged data leads to an invalid offset. No other operating system error
+/// is evidence of damage.
 const CONTENT_ERRNOS: [Errno; 5] =
     [Errno::NOENT, Errno::NOTDIR, Errno::ISDIR, Errno::INVAL, Errno::OVERFLOW];
 
 impl EngineError {
-    /// The operating system error behind this error, if there is one. A file that cannot be read
-    /// right now is not a damaged file. The number is parsed from the text, because the database
-    /// keeps only the text.
+    /// Returns the operating system error that caused this error, unless there is none or it is one
+    /// of `CONTENT_ERRNOS`. Callers use this to distinguish a file that cannot be read right now
+    /// from a damaged file. The error number is parsed from the message, because sled preserves
+    /// only the message.
     pub(crate) fn os_error(&self) -> Option<io::Error> {
         let number_after = |prefix: &str| {
             let (_, rest) = self.cause.rsplit_once(prefix)?;
@@ -56,23 +59,26 @@ impl EngineError {
 /// A key and its value.
 pub(crate) type Pair = (Vec<u8>, Vec<u8>);
 
-/// A key or a value in the memory of the database. Clones share it.
+/// A key or a value in the database's memory. Clones share the same allocation.
 pub(crate) type Stored = ::sled::InlineArray;
 
 /// Key-value pairs in key order.
 pub(crate) type Pairs = Vec<(Bytes, Bytes)>;
 
-/// Whether a scan reads the values that lie outside the tree.
+/// Selects whether a scan reads the values that are stored in value files, outside the tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Values {
     Read,
-    /// Each value is read and checked. Rows whose values are compressed come as pointers.
+    /// Every value is read and verified, but a row with a compressed value is returned as a
+    /// pointer.
     Check,
-    /// Rows may come as pointers; `keys::check_scanned` takes both forms.
+    /// Values need not be read, so a row may be returned as a pointer. `keys::check_scanned`
+    /// decodes both complete rows and pointers.
     Skip,
 }
 
-/// A long row as the tree and a file have it.
+/// A long row in its stored form: the pointer from the tree, and the compressed value from the
+/// value file.
 pub(crate) struct CompressedRow {
     pub(crate) pointer: Bytes,
     pub(crate) value: CompressedValue,
@@ -81,17 +87,18 @@ pub(crate) struct CompressedRow {
 /// Compressed rows with their keys.
 pub(crate) type CompressedRows = Vec<(Bytes, CompressedRow)>;
 
-/// Pairs as the tree has them, each with the address of its value if that is in a file.
+/// Pairs as they are stored in the tree. A pair whose value is in a value file comes with the
+/// address of that value.
 pub(crate) type Located = Vec<(Bytes, Bytes, Option<Address>)>;
 
 /// The value files by number.
 pub(crate) type SharedFiles = BTreeMap<u64, Arc<SharedFile>>;
 
-/// What one step of [`Backend::collect`] has written again.
+/// The rows that one step of [`Backend::collect`] has moved to another value file.
 pub(crate) struct Moved {
     pub(crate) keys: Vec<Vec<u8>>,
     pub(crate) bytes: usize,
-    /// The step was the last one for its file.
+    /// True if this step finished collecting its value file.
     pub(crate) ends_file: bool,
 }
 
@@ -100,14 +107,16 @@ pub(crate) trait Backend: Send {
     /// Writes all pairs atomically. They become durable at the next `flush`.
     fn write(&mut self, puts: Vec<Pair>) -> Result<(), EngineError>;
 
-    /// Removes a key and returns its value, perhaps as a pointer. The removal becomes durable at the next `flush`.
+    /// Removes a key and returns its value. For a long row, the returned value is the pointer. The
+    /// removal becomes durable at the next `flush`.
     fn remove(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// Makes all earlier writes durable, either all of them or none. Returns the number of bytes
     /// written.
     fn flush(&mut self) -> Result<u64, EngineError>;
 
-    /// How long the last `flush` took to commit, after it had written and synced the data.
+    /// Returns the time that the last `flush` spent committing sled's metadata, after the data
+    /// itself had been written and synced.
     fn commit_time(&self) -> Option<std::time::Duration> {
         None
     }
@@ -115,7 +124,7 @@ pub(crate) trait Backend: Send {
     /// Returns the value of a key.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// As `get`. With `Skip`, a row may come as a pointer.
+    /// Like `get`, but with `Values::Skip` a long row may be returned as a pointer.
     fn get_with(&mut self, key: &[u8], _: Values) -> Result<Option<Bytes>, EngineError> {
         self.get(key)
     }
@@ -130,7 +139,9 @@ pub(crate) trait Backend: Send {
         values: Values,
     ) -> Result<Pairs, EngineError>;
 
-    /// As `scan`. Rows with compressed values come as pointers, and with those values, which are checked.
+    /// Like `scan`, but does not decompress values. A row with a compressed value is returned as a
+    /// pointer in the first list, and together with its verified compressed value in the second
+    /// list.
     fn scan_compressed(
         &mut self,
         range: Range<Vec<u8>>,
@@ -141,7 +152,8 @@ pub(crate) trait Backend: Send {
         Ok((self.scan(range, limit, limit_bytes, values)?, Vec::new()))
     }
 
-    /// As `scan`, but reads no value at all.
+    /// Like `scan`, but returns the addresses of the values in value files instead of reading those
+    /// values.
     fn locate(&mut self, range: Range<Vec<u8>>, limit: usize) -> Result<Located, EngineError> {
         let pairs = self.scan(range, limit, usize::MAX, Values::Skip)?;
         Ok(pairs.into_iter().map(|(key, value)| (key, value, None)).collect())
@@ -151,10 +163,12 @@ pub(crate) trait Backend: Send {
         SharedFiles::new()
     }
 
-    /// Keeps the addresses valid that an earlier handle of this database has returned.
+    /// Adopts the shared file state of an earlier handle to the same database, so that the
+    /// addresses returned by that handle stay valid.
     fn inherit_files(&mut self, _files: SharedFiles) {}
 
-    /// As `write`, for what `scan_compressed` of another database has returned. Checks no value.
+    /// Like `write`, but for compressed rows that `scan_compressed` has returned from another
+    /// database. The values are not verified again.
     fn write_compressed(&mut self, _rows: CompressedRows) -> Result<(), EngineError> {
         Err(EngineError { doing: "write", cause: "this database has no value files".to_owned() })
     }
@@ -166,13 +180,14 @@ pub(crate) trait Backend: Send {
         each: &mut dyn FnMut(Stored, Stored) -> bool,
     ) -> Result<(), EngineError>;
 
-    /// Does one step to free the space of removed pairs, which a later `flush` completes. Returns
-    /// `None` if there is nothing to do. On a full disk, smaller gains are worth it.
+    /// Performs one step of garbage collection in the value files. The space of removed values is
+    /// freed at a later `flush`. Returns `None` if there is nothing to collect. If the disk is
+    /// nearly full, files with less garbage are collected too.
     fn collect(&mut self, _is_full: bool) -> Result<Option<Moved>, EngineError> {
         Ok(None)
     }
 
-    /// The bytes of the value files that no row needs.
+    /// Returns the number of bytes in the value files that no row refers to.
     fn unused_bytes(&self) -> u64 {
         0
     }

@@ -1,7 +1,8 @@
 //! A [`Backend`] that reads sled's files and never changes them. Writes stay in memory, so a tool can apply
 //! the log to the state of a stopped member, also on a read-only mount.
 //!
-//! It finds the pairs that sled would find. Where damage makes sled panic or loop, it returns an error.
+//! This backend returns the same pairs as sled would. On damage that would make sled panic or loop
+//! forever, it returns an error.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
@@ -20,7 +21,8 @@ use super::sled::{LOCK_RETRY, LOCK_WAIT_MAX, file_names, slabs, unread};
 use super::{Backend, EngineError, Pair, Pairs, Stored, Values};
 use crate::base::timeout::Timeout;
 
-/// The collection that has Kelson's pairs. sled keeps the names of further collections in another one.
+/// The ID of the sled collection that holds Kelson's pairs. sled also has an internal collection,
+/// which lists the names of any further collections.
 const DEFAULT_COLLECTION: u64 = 1;
 /// Number of decoded leaves that a handle keeps for its next reads.
 const CACHED_LEAVES: usize = 4;
@@ -28,10 +30,11 @@ const CACHED_LEAVES: usize = 4;
 /// What the reader does with a frame or a slot that fails its checksum.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnDamage {
-    /// The same as sled: a metadata log ends there, and any other damage is an error.
+    /// Behaves like sled: a metadata log ends at the first invalid frame, and any other damage is
+    /// an error.
     Stop,
-    /// It corrects single flipped bits, and skips frames that it cannot correct. If that costs the metadata
-    /// snapshot, it searches the slabs for the leaves.
+    /// Corrects single flipped bits, and skips frames that cannot be corrected. If the metadata
+    /// snapshot is lost that way, the slabs are searched for the leaves instead.
     Mend,
 }
 
@@ -48,9 +51,11 @@ struct Shared {
     index: BTreeMap<Stored, Slot>,
     /// The slabs that have leaves, by slot size.
     slabs: BTreeMap<u64, io::Result<File>>,
-    /// The writes since the opening. `None` is a removal.
+    /// The writes made since the database was opened, which exist only in memory. A value of `None`
+    /// marks a removed key.
     changes: RwLock<BTreeMap<Stored, Option<Stored>>>,
-    /// The directories that sled locks. Their shared locks keep sled from writing.
+    /// Shared locks on the two directories that sled locks. They keep sled from opening and
+    /// modifying the database while it is being read.
     _locks: [File; 2],
 }
 
@@ -87,7 +92,8 @@ impl ReadOnlyTree {
         let shared =
             Shared { path: path.into(), on_damage, index, slabs: files, changes, _locks: locks };
         if is_strict {
-            // sled reads these leaves when it opens the database.
+            // Read the leaves of the other collections too, because sled reads them when it opens
+            // the database and would fail on damage in them.
             other_slots.into_iter().try_for_each(|slot| shared.read(slot).map(drop))?;
         }
         Ok(Self { shared: Arc::new(shared), cached: VecDeque::new() })
@@ -123,7 +129,8 @@ impl ReadOnlyTree {
         if leaf.low_key != *low_key || !contains(&leaf) {
             return Err(missing());
         }
-        // The index decides which leaf owns a key.
+        // The index determines which leaf owns a key, so end this leaf where the next leaf in the
+        // index begins.
         leaf.end = leaf.end.take().into_iter().chain(self.next_leaf(key)).min();
         leaf.pairs.retain(|(key, _)| leaf.end.as_ref().is_none_or(|end| key < end));
         let leaf = Arc::new(leaf);
@@ -152,7 +159,7 @@ impl ReadOnlyTree {
         Ok(RestOfLeaf { pairs, next: leaf.end.clone() })
     }
 
-    /// Calls `each` for the pairs from a key on, until it returns false.
+    /// Calls `each` for every pair from the key `from` onward, until `each` returns false.
     fn scan_from(
         &mut self,
         from: &[u8],
@@ -197,7 +204,8 @@ fn slab_path(database: &Path, slot: Slot) -> PathBuf {
     database.join("slabs").join(slot.bytes.to_string())
 }
 
-/// Waits for the threads of a database that was just closed, which release their locks a little later.
+/// Takes a shared lock on `dir`. Retries for a while, because the threads of a database that was
+/// just closed release their locks slightly later.
 fn lock_shared(dir: &Path) -> Result<File, EngineError> {
     let file = File::open(dir).map_err(|error| unread(dir, &error))?;
     let mut timeout = Timeout::new(LOCK_WAIT_MAX, LOCK_RETRY);
@@ -225,8 +233,8 @@ fn check_files(database: &Path) -> Result<(), EngineError> {
     paths.find(|path| path.is_dir()).map_or(Ok(()), |it| Err(damaged("open", &it, "is no file")))
 }
 
-/// The last record of each leaf in the newest snapshot and the logs after it, and whether that snapshot was
-/// readable.
+/// Returns the latest record of each leaf, read from the newest metadata snapshot and the logs
+/// after it. The flag is true if that snapshot was readable.
 fn read_metadata(dir: &Path, on_damage: OnDamage) -> Result<(Vec<Record>, bool), EngineError> {
     let names = file_names(dir)?;
     let numbered = |kind: &str| {
@@ -267,9 +275,10 @@ fn read_metadata(dir: &Path, on_damage: OnDamage) -> Result<(Vec<Record>, bool),
     Ok((leaves.into_values().collect(), has_snapshot))
 }
 
-/// Finds the leaves that the `known` records do not name. The slabs also have outdated leaves, so this takes the
-/// newest version for each lowest key, and only leaves that begin where the previous one ends. The caller compares
-/// the rows with the checkpoint, which shows whether that was right.
+/// Scans the slabs for leaves that the `known` records do not list. The slabs also contain outdated
+/// leaves, so the search takes the newest version for each lowest key, and skips leaves that begin
+/// before the previous leaf ends. The caller confirms the result by comparing the rows with the
+/// checkpoint's tally.
 fn search_slabs(database: &Path, known: &[Record]) -> io::Result<Vec<Record>> {
     let known = known.iter().filter(|record| record.collection == DEFAULT_COLLECTION);
     let known = BTreeMap::from_iter(known.filter_map(|it| Some((&it.low_key, it.slot?))));

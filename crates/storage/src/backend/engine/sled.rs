@@ -1,5 +1,5 @@
 //! The sled implementation of [`Backend`]. It turns sled's panics into errors, and makes sure that
-//! sled writes only when told to.
+//! sled writes to disk only on an explicit flush.
 //!
 //! This release of sled has four properties that need care:
 //! - With `flush_every_ms(None)`, every dropped handle *and every dropped iterator* flushes. A scan
@@ -37,18 +37,22 @@ use crate::base::timeout::Timeout;
 /// Pairs per leaf, fixed when the database is created. sled rewrites whole leaves, so small leaves
 /// suit appends in revision order.
 const FANOUT: usize = 128;
-/// Distance between the pairs that are read again after a scan, so that sled knows which leaves are
-/// in memory. A dropped iterator forgets its last 31 accesses, and sled never evicts a leaf that it
-/// does not know of. The number is small, because leaves may have lost pairs to a compaction.
+/// After a scan, one in this many pairs is read again, so that sled's cache registers every leaf
+/// that the scan loaded. A dropped iterator discards its last 31 recorded accesses, and sled never
+/// evicts a leaf that its cache has not registered. The interval is small, because a compaction may
+/// have left few pairs in a leaf.
 const REREAD_EVERY: usize = 16;
-/// About a century. Unit: milliseconds.
+/// A flush interval of about a century, which in effect turns off sled's periodic flush.
+/// Unit: milliseconds.
 const NEVER_MS: usize = 100 * 365 * 24 * 3600 * 1000;
-/// Memory of a loaded leaf beside its pairs, however few it has. Unit: bytes.
+/// The fixed memory overhead of a loaded leaf, in addition to its pairs. Unit: bytes.
 pub(crate) const LOADED_LEAF_BYTES: u64 = 2560;
-/// Memory of each leaf in sled's indexes, loaded or not. Unit: bytes.
+/// The memory that each leaf uses in sled's indexes, whether or not the leaf is loaded.
+/// Unit: bytes.
 pub(crate) const INDEXED_LEAF_BYTES: u64 = 400;
-/// sled counts a loaded leaf by its encoded length, and merges only empty ones. After compactions, a leaf
-/// with one short row takes this many times what it counts.
+/// The factor by which sled's cache can underestimate its memory use. sled counts a loaded leaf by
+/// its encoded length, and merges only empty leaves. After compactions, a leaf with one short row
+/// uses this many times the memory that sled counts.
 const CACHE_UNDERCOUNT: u64 = 16;
 /// zstd level: the fastest, because most values are small and written once.
 const ZSTD_LEVEL: i32 = 1;
@@ -65,7 +69,8 @@ pub(crate) struct SledBackend {
     /// `None` only during `close`.
     db: Option<Db<FANOUT>>,
     path: PathBuf,
-    /// The first error. sled may hang in any call after one, so each later call repeats it.
+    /// The first error that sled returned. Every later call returns this error again, because sled
+    /// may hang in any call after an error.
     broken: Option<EngineError>,
     commit_time: Option<Duration>,
 }
@@ -73,7 +78,7 @@ pub(crate) struct SledBackend {
 impl SledBackend {
     /// Opens or creates the database in `path`.
     ///
-    /// `cache_bytes` limits the clean pages in memory. The caller limits the dirty ones with its
+    /// `cache_bytes` limits the clean pages in memory. The caller limits the dirty pages by making
     /// checkpoints.
     pub(crate) fn open(path: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
         start_thread_pool()?;
@@ -106,11 +111,12 @@ impl SledBackend {
     }
 }
 
-/// Starts the threads with which sled reads and writes. sled would panic if the system refuses them, and
-/// that could not be told from damage.
+/// Starts the thread pool that sled uses for reading and writing. If sled started the pool itself
+/// and the system refused the threads, sled would panic, and that panic could not be distinguished
+/// from damage.
 fn start_thread_pool() -> Result<(), EngineError> {
     static REFUSAL: OnceLock<Option<String>> = OnceLock::new();
-    // An error without a source says that the pool exists already.
+    // An error without a source only means that the pool exists already.
     let start =
         || Some(rayon::ThreadPoolBuilder::new().build_global().err()?.source()?.to_string());
     let refusal = REFUSAL.get_or_init(start).clone();
@@ -123,7 +129,8 @@ pub(super) fn slabs(path: &Path) -> impl Iterator<Item = (u64, fs::DirEntry)> {
     entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry)))
 }
 
-/// The bytes of those files, and the number of their slots. Each leaf has one.
+/// Returns the disk space of the slab files in `path`, in bytes, and the number of slots in those
+/// files. Each leaf occupies one slot.
 pub(crate) fn tree_size(path: &Path) -> (u64, u64) {
     let mut bytes = 0;
     let mut slots = 0;
@@ -304,13 +311,14 @@ impl Backend for SledBackend {
 
 impl Drop for SledBackend {
     fn drop(&mut self) {
-        // `close` has already taken the database of a sound handle. Any other handle is leaked.
+        // `close` has already taken the database out of a handle that had no error. Any other
+        // handle is leaked on purpose, because dropping the database would flush it.
         std::mem::forget(self.db.take());
     }
 }
 
-/// Opens a database that its last user may be closing at this moment. The threads of a closed
-/// database release its lock a little later.
+/// Opens a database, and retries while its lock is held. The threads of a database that was just
+/// closed release the lock slightly later.
 pub(crate) fn open_waiting_for_lock(
     path: &Path,
     cache_bytes: u64,
@@ -324,9 +332,10 @@ pub(crate) fn open_waiting_for_lock(
     }
 }
 
-/// Whether another process, or an earlier handle of this one, still uses the files.
+/// Returns true if the error means that another process, or an earlier handle in this process,
+/// still holds the database's lock.
 fn is_busy(error: &EngineError) -> bool {
-    // A limit of tasks has the same error number.
+    // Reaching the limit on threads gives the same error number (`EAGAIN`) as a held lock.
     let is_task_limit = error.doing == START_THREADS || error.cause.contains("spawn");
     let would_block = ["temporarily unavailable", "WouldBlock"].map(|it| error.cause.contains(it));
     would_block.contains(&true) && !is_task_limit
@@ -356,8 +365,8 @@ mod tests {
         counted.map(|()| found).expect("reads")
     }
 
-    /// Leaves the files as a process does that ended while it opened the database: the old metadata
-    /// logs are gone, and the next one does not exist yet.
+    /// Puts the files into the state left by a process that exits while it opens the database: the
+    /// old metadata logs are gone, and the next log does not exist yet.
     fn without_a_new_log(dir: &Path) {
         let logs = fs::read_dir(dir.join("metadata")).expect("lists").flatten();
         for log in logs.filter(|entry| entry.file_name().to_string_lossy().starts_with("log_")) {
@@ -365,8 +374,8 @@ mod tests {
         }
     }
 
-    /// Otherwise the next start would delete the metadata of the database, and the start after that
-    /// would find the state damaged.
+    /// Without the workaround for a missing metadata log, the next start would delete the
+    /// database's metadata, and the start after that would find the state damaged.
     #[test]
     fn an_opening_that_was_cut_short_costs_nothing() {
         let temp = tempfile::tempdir().expect("a directory");

@@ -17,28 +17,30 @@ use super::{
 };
 use crate::base::timeout::StepTimer;
 
-/// Longest duration of a call. The largest call writes and syncs 32 MiB; a disk that needs longer
-/// than this is as good as broken.
+/// The time limit for one database call. The largest call writes and syncs 32 MiB, so a disk that
+/// needs longer than this is effectively broken.
 pub(crate) const CALL_MAX: Duration = Duration::from_secs(60);
 
-/// Number of checks during the longest allowed call. A call's measured duration is off by at most
-/// one check interval.
+/// The number of checks that the watchdog makes within the time limit of a call. A call's measured
+/// duration is off by at most one check interval.
 const CHECKS: u32 = 64;
 
-/// The current call of a handle, and its measured duration.
+/// The name of the call that a handle is executing, and the duration measured so far. `None` while
+/// the handle is idle.
 type CurrentCall = Mutex<Option<(&'static str, Duration)>>;
 
-/// Checks all handles that it wrapped, until it is dropped.
+/// Monitors the calls of all handles that it has wrapped, until the watchdog is dropped.
 #[derive(Clone)]
 pub(crate) struct Watchdog {
     calls: Arc<Mutex<Vec<Weak<CurrentCall>>>>,
-    /// Nothing is sent. Dropping it stops the thread.
+    /// A channel on which nothing is ever sent. Dropping the last sender stops the watchdog thread.
     _stop: SyncSender<()>,
 }
 
 impl Watchdog {
-    /// Starts the thread. If a call takes longer than `limit`, the thread calls `on_timeout` with
-    /// the name of the call. If that returns, the time begins again.
+    /// Starts the watchdog thread. If a database call takes longer than `limit`, the thread calls
+    /// `on_timeout` with the name of the call. If `on_timeout` returns, the timers of all running
+    /// calls restart from zero.
     pub(crate) fn start(
         limit: Duration,
         on_timeout: impl Fn(&'static str) + Send + 'static,
@@ -65,7 +67,8 @@ impl Watchdog {
         Ok(Self { calls, _stop: stop })
     }
 
-    /// One that ends the process at [`CALL_MAX`], unless the disk of `dir` has stalled.
+    /// Starts a watchdog that aborts the process when a call exceeds [`CALL_MAX`], unless the delay
+    /// is explained by a stall of the disk that holds `dir`.
     pub(crate) fn of_disk(dir: &std::path::Path) -> Result<Self, std::io::Error> {
         let dir = dir.to_owned();
         Self::start(CALL_MAX, move |doing| {
@@ -77,12 +80,12 @@ impl Watchdog {
         })
     }
 
-    /// Wraps a handle so that its calls are checked.
+    /// Wraps a handle, so that the watchdog monitors the handle's calls.
     pub(crate) fn wrap(&self, inner: Box<dyn Backend>) -> Box<dyn Backend> {
         wrap(&self.calls, inner)
     }
 
-    /// Runs a call that belongs to no handle, and checks it too.
+    /// Runs and monitors a call that does not go through a handle, such as opening a database.
     pub(crate) fn watch<T>(&self, doing: &'static str, call: impl FnOnce() -> T) -> T {
         let current = Arc::new(CurrentCall::new(Some((doing, Duration::ZERO))));
         self.calls.lock().push(Arc::downgrade(&current));
@@ -90,7 +93,9 @@ impl Watchdog {
     }
 }
 
-/// Waits until the disk takes a write. Returns whether it was stalled, which a restart would not fix.
+/// Probes the disk with a small synced write, and blocks until that write completes. Returns true
+/// if the probe was slow, which means that the disk had stalled and that restarting the process
+/// would not help.
 pub(crate) fn wait_out_disk_stall(dir: &std::path::Path) -> bool {
     let start = Instant::now();
     let synced = std::fs::File::open(dir).and_then(|dir| {
@@ -100,8 +105,8 @@ pub(crate) fn wait_out_disk_stall(dir: &std::path::Path) -> bool {
     synced.is_ok() && start.elapsed() > Duration::from_millis(200)
 }
 
-/// Adds `elapsed` to the duration of all current calls. Returns the name of one that took longer
-/// than `limit`.
+/// Adds `elapsed` to the duration of all running calls. Returns the name of a call that has
+/// exceeded `limit`, if there is any.
 fn find_overdue(
     calls: &Mutex<Vec<Weak<CurrentCall>>>,
     elapsed: Duration,
@@ -123,11 +128,12 @@ fn wrap(calls: &Arc<Mutex<Vec<Weak<CurrentCall>>>>, inner: Box<dyn Backend>) -> 
     Box::new(Watched { inner, current, calls: calls.clone() })
 }
 
-/// A handle that records its current call.
+/// A wrapper around a database handle that records the running call for the watchdog.
 struct Watched {
     inner: Box<dyn Backend>,
     current: Arc<CurrentCall>,
-    /// The current calls of all handles, for the handles that `reader` creates.
+    /// The watchdog's list of running calls, in which the handles created by `reader` register
+    /// themselves.
     calls: Arc<Mutex<Vec<Weak<CurrentCall>>>>,
 }
 
@@ -210,7 +216,8 @@ impl Backend for Watched {
         self.record_call("scan", |inner| {
             inner.scan_all(values, &mut |key, value| {
                 let should_continue = each(key, value);
-                // The time starts again after each pair, because there may be any number of them.
+                // Restart the timer after each pair, because a full scan may visit any number of
+                // pairs.
                 *current.lock() = Some(("scan", Duration::ZERO));
                 should_continue
             })

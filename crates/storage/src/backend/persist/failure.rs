@@ -9,14 +9,16 @@ use crate::backend::engine::EngineError;
 
 static ON_DAMAGE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 
-/// Has `restart` called when a running store of this process finds its files damaged. It may replace the
-/// process, whose next start finds the damage again. If it returns, the process is aborted. A failure of
-/// the disk itself does not call it. Only the first call of this function counts.
+/// Registers `restart` to be called when a running store in this process finds its files damaged.
+/// `restart` may replace the process, whose next start then detects the damage again. If `restart`
+/// returns, the process is aborted. `restart` is not called for an I/O failure of the disk itself.
+/// Only the first registration has an effect.
 pub fn on_damage(restart: impl Fn() + Send + Sync + 'static) {
     ON_DAMAGE.get_or_init(|| Box::new(restart));
 }
 
-/// `path` is the directory of the state; database errors often name no file.
+/// Logs a database error and ends the process. `path` is the directory of the state, which is
+/// logged because database errors often name no file.
 pub(super) fn die(path: &Path, error: &EngineError) -> ! {
     if error.os_error().is_none() {
         damaged(path, error);
@@ -25,10 +27,12 @@ pub(super) fn die(path: &Path, error: &EngineError) -> ! {
     std::process::abort()
 }
 
-/// As [`die`], for an error that the contents of the files may have caused.
+/// Like [`die`], but for an error that damaged files may have caused. The callback registered with
+/// `on_damage` runs before the process is aborted.
 pub(super) fn damaged(path: &Path, error: &dyn std::error::Error) -> ! {
     log(path, error);
-    // Never released, so that a second thread does not abort the restart of the first.
+    // This lock is never released, so that a second failing thread cannot abort the process while
+    // the first thread is restarting it.
     static ENDING: Mutex<()> = Mutex::new(());
     let _ending = ENDING.lock();
     if let Some(restart) = ON_DAMAGE.get() {

@@ -1,5 +1,6 @@
-//! What the database takes on disk and in sled's indexes. The files change only at checkpoints, so the writer
-//! measures them then, and nobody else has to read a directory.
+//! The disk space that the database uses, and the memory of sled's indexes. The files change only
+//! at checkpoints, so the writer measures them at each checkpoint, and no other thread has to read
+//! a directory.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -10,21 +11,22 @@ use crate::backend::engine::Backend;
 use crate::backend::engine::sled::{INDEXED_LEAF_BYTES, tree_size};
 use crate::backend::keys::Tally;
 
-/// All zero for an in-memory database.
+/// The measured size of the database's files. All fields are zero for an in-memory database.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Footprint {
     pub(crate) files_bytes: u64,
-    /// The parts of them that hold sled's leaves, and values that no row needs.
+    /// Two parts of `files_bytes`: the bytes that hold sled's leaves, and the bytes of values that
+    /// no row refers to.
     pub(crate) tree_bytes: u64,
     pub(crate) unused_bytes: u64,
-    /// At least the number of leaves with rows.
+    /// An upper bound on the number of leaves that contain rows.
     pub(crate) leaves: u64,
-    /// What a running defragmentation has written.
+    /// The number of bytes that a running defragmentation has written to its copy.
     pub(crate) copy_bytes: u64,
 }
 
 impl Footprint {
-    /// Measures the database in `dir`, which has these rows.
+    /// Measures the database in `dir`. `tally` supplies the number of rows in the database.
     pub(super) fn of(dir: Option<&Path>, backend: &dyn Backend, tally: Tally) -> Self {
         let Some(dir) = dir else { return Self::default() };
         let (tree_bytes, slots) = tree_size(dir);
@@ -48,12 +50,14 @@ impl Persister {
         (self.footprint().leaves * INDEXED_LEAF_BYTES).cast_signed()
     }
 
-    /// Free disk space, and the whole reserve; `None` for an in-memory database. Beside its base, the reserve
-    /// has room for the deltas that no checkpoint has yet, for `deletion_bytes` of new rows, and for a second
-    /// tree: a compaction may write each leaf again before the old ones are freed, and so does a
-    /// defragmentation.
+    /// Returns the free disk space and the size of the whole reserve, or `None` for an in-memory
+    /// database. On top of its base, the reserve has room for the deltas that are not yet
+    /// checkpointed, for `deletion_bytes` of new rows, and for a second copy of the tree. A
+    /// compaction may rewrite every leaf before the old leaves are freed, and a defragmentation
+    /// does so too.
     pub(crate) fn disk_space(&self, deletion_bytes: u64) -> Option<DiskSpace> {
-        // First, so that a checkpoint in between counts twice rather than not at all.
+        // Load this before measuring the disk, so that a concurrent checkpoint is counted twice
+        // rather than not at all.
         let unflushed = self.shared.unflushed_bytes.load(Ordering::Relaxed);
         let Footprint { tree_bytes, copy_bytes, .. } = self.footprint();
         let mut space = DiskSpace::of(&self.generation_dir()?)?;

@@ -1,9 +1,10 @@
-//! The persister writes the state to disk in the background. Clients get their responses before
-//! that, because the log already has the entries.
+//! The persister writes the state to disk in the background. Clients get their responses without
+//! waiting for the persister, because the raft log already has the entries.
 //!
-//! A writer thread takes deltas from a queue, but only those whose entries are durable in the log.
-//! A checkpoint then makes rows, tables and the applied position durable in one flush. Old rows are
-//! read through a second handle, and those that are still queued from memory.
+//! A writer thread takes deltas from a queue, and writes each delta only after its entry is durable
+//! in the log. A checkpoint then makes rows, tables and the applied position durable in one flush.
+//! Old rows are read through a second database handle, and rows that are still queued are read from
+//! memory.
 //!
 //! The first error or panic of the database ends the process. Nothing is retried: after a failed
 //! flush the database may report success for data that it lost.
@@ -51,29 +52,32 @@ pub(crate) use reads::{Scan, Scanned};
 /// Limit for deltas that wait to be written. At the limit `push` blocks, which slows down the apply
 /// loop. Unit: bytes. If memory is short, the limit is `written_bytes`.
 const QUEUE_BYTES: u64 = 256 << 20;
-/// On a small volume it is this part of that, because the log keeps the entries of these deltas.
+/// The queue is also limited to the size of the volume divided by this number, because the log must
+/// keep the entries of all queued deltas. This limit matters only on small volumes.
 const QUEUE_VOLUME_PART: u64 = 8;
-/// The parts of a large entry get this part of the queue. They are mostly deletions, which come when memory is
-/// full, and whose short rows take twice what they count.
+/// The partial deltas of a large entry may fill only the queue's limit divided by this number. Such
+/// entries are mostly deletions, which tend to happen when memory is full, and whose short rows use
+/// twice the memory that is counted for them.
 const QUEUE_PARTS_PART: usize = 4;
-/// Limit for compaction slices that wait for removal. At the limit `remove_rows` blocks, which
-/// slows down the compaction thread.
+/// The maximum number of compaction slices (batches of rows to remove) in the queue. At the limit
+/// `remove_rows` blocks, which slows down the compaction thread.
 const QUEUE_SLICES: usize = 4;
-/// The same limit while a snapshot or a hash keeps rows from being removed. It is high enough that
-/// the compaction thread does not block, since that would also delay a shutdown. The row names take
-/// about 30 MiB.
+/// The limit that replaces `QUEUE_SLICES` while a snapshot or a hash computation prevents the
+/// removal of rows. The limit is high enough that the compaction thread does not block, because
+/// blocking would also delay a shutdown. At the limit, the queued row keys take about 30 MiB.
 const QUEUE_SLICES_HELD: usize = 1000;
 
 /// Settings of the persister.
 #[derive(Clone)]
 pub(crate) struct PersistConfig {
-    /// Written bytes after which a checkpoint is made. Until then they stay in memory.
+    /// A checkpoint is made after this many bytes have been written. Until the checkpoint, the
+    /// written bytes stay in memory.
     pub(crate) checkpoint_bytes: u64,
-    /// Longest time between a write and its checkpoint. It gets longer if checkpoints are
-    /// expensive.
+    /// The longest time between a write and its checkpoint. The writer extends this interval while
+    /// checkpoints are expensive.
     pub(crate) checkpoint_interval: Duration,
-    /// With so much written data in the memory of the database, it is reopened, however long that
-    /// takes.
+    /// Once written data occupies this much of the database's memory, the database is reopened to
+    /// free that memory, however long reopening takes. Unit: bytes.
     pub(crate) written_bytes: u64,
     /// If true, `push` returns only when the writer is idle.
     pub(crate) synchronous: bool,
@@ -81,8 +85,8 @@ pub(crate) struct PersistConfig {
     pub(crate) state_dir: Option<StateDir>,
 }
 
-/// The durable end of the log. Members use `wal::DurableIndex`, tests have their own
-/// implementations.
+/// Lets the persister wait until a log entry is durable. Members use `wal::DurableIndex`, and tests
+/// have their own implementations.
 pub(crate) trait DurableLog: Send + 'static {
     /// Blocks until the entry at `index` is durable. Returns false if the log was closed first.
     fn wait_for(&self, index: u64) -> bool;
@@ -113,9 +117,10 @@ struct PersisterShared {
     queued_rows: RwLock<VecDeque<Row>>,
     reads: ReadHandle,
     moves: Mutex<Moves>,
-    /// All rows up to this revision are pushed.
+    /// The newest revision whose rows have all been pushed.
     newest_revision: AtomicI64,
-    /// What the pushed deltas will add to the files with their checkpoints. Unit: bytes.
+    /// An upper bound on the bytes that the pushed deltas will add to the files when they are
+    /// checkpointed.
     unflushed_bytes: AtomicU64,
     footprint: Mutex<Footprint>,
     newest_long_revision: AtomicI64,
@@ -123,12 +128,13 @@ struct PersisterShared {
     checkpoints: Mutex<CheckpointStats>,
     /// Directory of the current generation. It changes when the database is rewritten.
     generation_dir: Mutex<Option<PathBuf>>,
-    /// See `QUEUE_BYTES`.
+    /// The size limit of the queue in bytes, after the adjustments described at `QUEUE_BYTES`.
     queue_bytes: usize,
     synchronous: bool,
 }
 
-/// Values that other parts of the store watch. They stay valid when the persister is replaced.
+/// The persister's progress, which other parts of the store watch. The watch channels stay valid
+/// when the persister is replaced.
 pub(crate) struct PersistProgress {
     durable_applied: watch::Sender<LogId>,
     /// All rows up to this revision are on disk.
@@ -146,8 +152,8 @@ impl PersistProgress {
     }
 }
 
-/// Durations of the checkpoints since the last call of `take_checkpoints`, for a histogram. At the
-/// limit the oldest are dropped.
+/// The durations of the checkpoints since the last call of `take_checkpoints`, for a histogram.
+/// Beyond `CHECKPOINT_SAMPLES` durations, the oldest are dropped.
 #[derive(Default, Debug)]
 struct CheckpointStats {
     samples: VecDeque<Duration>,
@@ -209,15 +215,16 @@ impl Persister {
         Ok(Self { shared, writer: Mutex::new(Some(writer)), state_dir })
     }
 
-    /// As [`Self::push_up_to`], for a whole entry.
+    /// Like [`Self::push_up_to`], for a delta that holds a whole entry.
     #[cfg(test)]
     pub(crate) fn push(&self, delta: Delta) -> Result<(), Fatal> {
         let complete = delta.rows.last().map_or(0, |row| row.key.main);
         self.push_up_to(delta, complete)
     }
 
-    /// Queues the changes of one entry, or a part of them. With it, all rows up to revision `complete` are
-    /// pushed. They are readable when this returns. Blocks while the queue is over its limit.
+    /// Queues the changes of one log entry, or a part of those changes. `complete` is the newest
+    /// revision whose rows have all been pushed once this delta is included. The delta's rows are
+    /// readable when this call returns. The call blocks while the queue is over its limit.
     ///
     /// # Errors
     /// The persister was shut down.
@@ -225,7 +232,8 @@ impl Persister {
         let is_part = delta.is_part;
         let is_begun = is_part || delta.earlier_rows > 0;
         let mut queue = self.shared.queue.lock();
-        // An entry that has begun ends also on a full disk: the member must be able to start and to stop.
+        // The remaining parts of a partly queued entry do not wait if the disk is full, because the
+        // member must still be able to start and to stop.
         while queue.bytes > self.shared.queue_bytes / if is_part { QUEUE_PARTS_PART } else { 1 }
             && !queue.is_closed()
             && !(is_begun && queue.lacks_room)
@@ -252,7 +260,8 @@ impl Persister {
         queue.pushed += 1;
         queue.deltas.push_back(delta);
         queue.is_idle = false;
-        // Otherwise the writer already knows when to take the deltas.
+        // Wake the writer only for the first delta or for a full batch. In all other cases the
+        // writer is already waiting with the right deadline.
         if is_first || had_few && queue.bytes >= GATHER_BYTES {
             self.shared.work.notify_one();
         }
@@ -263,7 +272,8 @@ impl Persister {
         Ok(())
     }
 
-    /// Whether `push` blocks. Only the caller of `push` can make that true.
+    /// Returns true if the queue is over its limit, so that a push would block. The result can
+    /// change from false to true only through a push.
     pub(crate) fn is_full(&self) -> bool {
         let queue = self.shared.queue.lock();
         queue.bytes > self.shared.queue_bytes && !queue.is_closed()
@@ -277,9 +287,9 @@ impl Persister {
         }
     }
 
-    /// Queues the removal of rows that a compaction to `revision` made obsolete. `last` marks
-    /// the last rows of that compaction. Blocks while too many slices wait. Does nothing once
-    /// another persister has taken over.
+    /// Queues the removal of rows that a compaction to `revision` has made obsolete. `last` is true
+    /// for the final slice of that compaction. The call blocks while too many slices are queued,
+    /// and does nothing if this persister has been replaced by another persister.
     pub(crate) fn remove_rows(&self, rows: Vec<(RevisionKey, bool)>, revision: i64, last: bool) {
         let mut queue = self.shared.queue.lock();
         loop {
@@ -298,8 +308,9 @@ impl Persister {
         self.shared.work.notify_one();
     }
 
-    /// Reads rows from the queue or from disk; `None` stands for a row that does not exist. With `Skip`, any row
-    /// may lack its value. Blocks.
+    /// Reads the rows with these keys from the queue or from disk. The result is `None` for a row
+    /// that does not exist. With `Values::Skip`, any row may be returned without its value. This
+    /// call blocks.
     ///
     /// # Errors
     /// The persister was shut down.
@@ -336,11 +347,12 @@ impl Persister {
         Ok(self.scan_with(Scan { from, rows, bytes, values, wants_compressed: false })?.0)
     }
 
-    /// As [`Self::scan`]. With `Skip`, any row may lack its value.
+    /// Like [`Self::scan`], but with the options in `scan`. With `Values::Skip`, any row may be
+    /// returned without its value.
     pub(crate) fn scan_with(&self, scan: Scan) -> Result<Scanned, Fatal> {
         let Scan { from, rows: limit_rows, bytes: limit_bytes, .. } = scan;
-        // The queue is read first. A row leaves it only after it is in the database, so no row is
-        // missed.
+        // Read the queue before the database. A row leaves the queue only after it is in the
+        // database, so this order cannot miss a row.
         let mut queued = Vec::new();
         let mut bytes = 0;
         {
@@ -357,7 +369,7 @@ impl Persister {
         Ok(reads::merge(self.shared.reads.scan(scan)?, queued, limit_rows.max(1), limit_bytes))
     }
 
-    /// No later revision has a row in the value files.
+    /// Returns an upper bound on the revisions whose rows may have their values in the value files.
     pub(crate) fn newest_long_revision(&self) -> i64 {
         self.shared.newest_long_revision.load(Ordering::Acquire)
     }
@@ -368,8 +380,8 @@ impl Persister {
     }
 
     /// Returns the tables as of everything pushed so far, and the newest revision at that point.
-    /// Waits until all of it has been written, but not for a checkpoint. If the disk is full,
-    /// queued changes count as written.
+    /// The call waits until all pushed deltas have been written, but not for a checkpoint. If the
+    /// disk is full, the call does not wait, and includes the queued changes in the result instead.
     ///
     /// # Errors
     /// The persister was shut down.
@@ -386,7 +398,7 @@ impl Persister {
         wait.recv().map_err(|_| stopped())
     }
 
-    /// Whether `remove_rows` blocks.
+    /// Returns true if the queue of compaction slices is full, so that `remove_rows` would block.
     #[cfg(test)]
     pub(crate) fn is_removal_blocked(&self) -> bool {
         self.shared.queue.lock().slices.len() == QUEUE_SLICES
@@ -408,13 +420,14 @@ impl Persister {
         self.shared.progress.durable_applied.subscribe()
     }
 
-    /// Watches the revision of the last compaction whose rows are gone from disk; -1 = none.
+    /// Returns a watch on the revision of the last compaction whose rows are gone from disk. The
+    /// value is -1 if there was no such compaction.
     pub(crate) fn finished_compaction(&self) -> watch::Receiver<i64> {
         self.shared.progress.finished_compaction.subscribe()
     }
 
-    /// Keeps all rows on disk until the guard is dropped. Waits for a removal that has already
-    /// started.
+    /// Prevents the removal of any row from disk until the returned guard is dropped. If a removal
+    /// is already running, the call waits for it to finish.
     pub(crate) fn block_removals(&self) -> RemovalGuard {
         let guard = RemovalGuard::new(&self.shared, i64::MAX, Arc::default());
         let mut queue = self.shared.queue.lock();
@@ -431,9 +444,9 @@ impl Persister {
         self.shared.generation_dir.lock().clone()
     }
 
-    /// Rewrites the database into new files if that saves space. Returns whether it did.
-    /// Blocks, and delays compactions. `data_bytes` is the length of all rows, or
-    /// `u64::MAX` if that is not known.
+    /// Rewrites the database into new files if that saves space, and returns true if it did. The
+    /// call blocks, and compactions are delayed while it runs. `data_bytes` is the total length of
+    /// all rows, or `u64::MAX` if the length is unknown.
     pub(crate) fn defragment(&self, data_bytes: u64) -> Result<bool, DefragmentError> {
         let (answer, wait) = sync_channel(1);
         let mut queue = self.shared.queue.lock();
@@ -451,9 +464,10 @@ impl Persister {
         self.shared.checkpoints.lock().samples.drain(..).collect()
     }
 
-    /// Makes way for another persister, whose state is at `applied` and at `revision`, and has
-    /// finished the compaction `finished`. From now on this persister writes and announces nothing. Pushed rows stay
-    /// readable until the last user drops it. Then its files are removed.
+    /// Retires this persister in favor of another persister, whose state is at the log position
+    /// `applied` and at `revision`, and has completed the compaction to `finished`. From now on
+    /// this persister writes nothing and publishes no progress. Its pushed rows stay readable until
+    /// the last user drops the persister, which then removes its files.
     pub(crate) fn retire(&self, applied: LogId, revision: i64, finished: i64) {
         let mut queue = self.shared.queue.lock();
         queue.is_retired = true;
@@ -468,7 +482,7 @@ impl Persister {
         self.shared.changed.notify_all();
     }
 
-    /// The values that this persister announces.
+    /// Returns the progress values that this persister publishes.
     pub(crate) fn progress(&self) -> Arc<PersistProgress> {
         self.shared.progress.clone()
     }
@@ -482,7 +496,7 @@ impl Persister {
         self.shared.changed.notify_all();
         drop(queue);
         if let Some(thread) = self.writer.lock().take() {
-            // If it had panicked, the process would have ended.
+            // The join cannot fail, because a panic of the writer thread ends the process.
             let _ = thread.join();
         }
     }
@@ -508,9 +522,10 @@ pub(crate) struct PersisterStart {
     pub(crate) revision: i64,
     pub(crate) tally: Tally,
     pub(crate) chain: HashChain,
-    /// The last scheduled compaction; -1 = never.
+    /// The revision of the last scheduled compaction, or -1 if there was none.
     pub(crate) scheduled: i64,
-    /// See `Tables::long_bytes`.
+    /// The length of the long rows that an older format stores in the tree. See
+    /// `Tables::long_bytes`.
     pub(crate) long_bytes: u64,
     pub(crate) progress: Arc<PersistProgress>,
     pub(crate) generation_dir: Option<PathBuf>,
@@ -533,7 +548,8 @@ impl PersisterStart {
     }
 }
 
-/// While this guard exists, no row up to its revision is removed from disk.
+/// Prevents compactions from removing rows from disk. While the guard exists, no row up to the
+/// guard's revision is removed.
 pub(crate) struct RemovalGuard {
     shared: Arc<PersisterShared>,
     rows: Arc<HeldRows>,
@@ -546,13 +562,14 @@ impl RemovalGuard {
         Self { shared: shared.clone(), rows }
     }
 
-    /// A guard for the same rows without these, which are in order.
+    /// Returns a second guard that protects the same rows as this guard, except for `rows`, which
+    /// must be sorted.
     pub(crate) fn except(&self, rows: Arc<Vec<RevisionKey>>) -> Self {
         Self::new(&self.shared, self.rows.revision, rows)
     }
 
-    /// Lets compactions remove the rows after a revision, so that the files do not grow with each
-    /// write until the guard is dropped.
+    /// Narrows the guard to the rows up to `revision`. Compactions can then remove later rows, so
+    /// that the files do not keep growing with each write while the guard exists.
     pub(crate) fn up_to(self, revision: i64) -> Self {
         Self::new(&self.shared, revision, Arc::default())
     }

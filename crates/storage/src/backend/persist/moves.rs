@@ -1,10 +1,12 @@
-//! Tells the index which values the writer has moved to another file, so that it renews their addresses.
+//! Tracks the values that the writer has moved to another value file, so that the in-memory index
+//! can update their addresses.
 
 use super::Persister;
 use super::reads::LocatedRows;
 use crate::base::types::{Fatal, RevisionKey};
 
-/// With more moved rows than this, all count as moved. Their keys take 16 MiB.
+/// The most moved rows that are tracked individually, at which point their keys take 16 MiB. Beyond
+/// this number, all rows are treated as moved.
 const ROWS_MAX: usize = 1 << 20;
 
 /// The rows whose values have moved.
@@ -30,12 +32,13 @@ impl Moves {
 }
 
 impl Persister {
-    /// What has moved since the last call.
+    /// Returns the rows whose values have moved since the previous call.
     pub(crate) fn take_moves(&self) -> Moves {
         std::mem::take(&mut self.shared.moves.lock())
     }
 
-    /// Up to `rows` rows from `from` on, without the queued ones. Blocks.
+    /// Returns up to `rows` stored rows from `from` onward, with the addresses of their values.
+    /// Rows that are still queued are not included. This call blocks.
     ///
     /// # Errors
     /// The persister was shut down.

@@ -10,52 +10,59 @@ use crate::backend::keys::Tables;
 use crate::backend::rewrite::DefragmentError;
 use crate::base::types::{Delta, RevisionKey, Row};
 
-/// Limit for the rows in one write to the database, which locks all leaves that it changes. Only
-/// a much larger delta is split.
+/// The maximum number of rows in one write to the database. Writes are limited because a write
+/// locks all leaves that it changes. A single delta is split only if it is much larger than this
+/// limit.
 pub(super) const BATCH_ROWS: usize = 5_000;
 /// Limit for the bytes in one write to the database.
 pub(super) const BATCH_BYTES: usize = 8 << 20;
 
-/// The writer gathers deltas for this long, because each write and each waking costs more than a
-/// row. Clients do not wait for it.
+/// The writer batches deltas for up to this long, because each database write and each thread
+/// wakeup costs more than a row does. Clients do not wait for this delay.
 const GATHER_TIME: Duration = Duration::from_millis(100);
-/// With this many bytes of deltas it gathers no more.
+/// Once the queued deltas reach this many bytes, the writer takes them without waiting for
+/// `GATHER_TIME` to pass.
 pub(super) const GATHER_BYTES: usize = 1 << 20;
 
-/// A call of `Persister::defragment` that waits.
+/// A pending call of `Persister::defragment`.
 pub(super) struct RewriteRequest {
     pub(super) data_bytes: u64,
     pub(super) answer: SyncSender<Result<bool, DefragmentError>>,
 }
 
-/// What the handle and the writer exchange.
+/// The state that the `Persister` handle and the writer thread share: queued work, and the writer's
+/// status.
 #[derive(Default)]
 pub(super) struct Queue {
     pub(super) deltas: VecDeque<Delta>,
-    /// Time when the first of `deltas` came into an empty queue.
+    /// The time at which a delta was last pushed into an empty queue.
     pub(super) first_pushed: Option<Instant>,
     pub(super) bytes: usize,
     pub(super) slices: VecDeque<CompactionSlice>,
-    /// Number of deltas pushed and written since the start. A slice waits for the deltas before it.
+    /// The number of deltas pushed, and the number of deltas written, since the persister started.
+    /// A compaction slice uses these counts to wait for the deltas that were pushed before it.
     pub(super) pushed: u64,
     pub(super) written: u64,
     pub(super) guards: Vec<Arc<HeldRows>>,
     pub(super) is_removing: bool,
-    /// A checkpoint waits for disk space.
+    /// True while a checkpoint is waiting for free disk space.
     pub(super) lacks_room: bool,
     pub(super) rewrites: Vec<RewriteRequest>,
     pub(super) tables_requests: VecDeque<TablesRequest>,
     pub(super) is_stopping: bool,
     /// The writer is waiting for work.
     pub(super) is_idle: bool,
-    /// Another persister has taken over. This one writes nothing more, but still serves reads.
+    /// True once another persister has replaced this persister. A retired persister writes nothing
+    /// more, but still serves reads.
     pub(super) is_retired: bool,
 }
 
-/// The rows that one view needs on disk.
+/// The rows that a `RemovalGuard` keeps on disk for one view of the state: all rows up to
+/// `revision`, apart from those in `except`.
 pub(super) struct HeldRows {
     pub(super) revision: i64,
-    /// Earlier rows that it does not read, in order.
+    /// The sorted keys of rows up to `revision` that the view does not read, and that may therefore
+    /// be removed.
     pub(super) except: Arc<Vec<RevisionKey>>,
 }
 
@@ -68,7 +75,8 @@ impl HeldRows {
 
 /// A request for the tables as of everything pushed so far.
 pub(super) struct TablesRequest {
-    /// Answered when this many deltas have been written, or while the disk is full.
+    /// The request is answered once this many deltas have been written, or earlier if the disk is
+    /// full.
     pub(super) after: u64,
     pub(super) answer: SyncSender<(Tables, i64)>,
 }
@@ -78,9 +86,10 @@ pub(super) struct CompactionSlice {
     pub(super) rows: Vec<(RevisionKey, bool)>,
     pub(super) revision: i64,
     pub(super) last: bool,
-    /// May be removed when this many deltas have been written.
+    /// The slice's rows may be removed once this many deltas have been written.
     pub(super) after: u64,
-    /// Of the rows after this revision, only deletions are left.
+    /// Among the slice's rows after this revision, only tombstones remain; the other rows were
+    /// already taken out for removal. `i64::MAX` until that happens.
     pub(super) sifted: i64,
 }
 
@@ -90,9 +99,9 @@ impl Queue {
         self.is_stopping || self.is_retired
     }
 
-    /// Takes the next request for the tables before its time, together with the deltas before it
-    /// that are not written yet. Also returns `None` if the writer has dropped deltas, because the
-    /// log was closed.
+    /// Takes the next request for the tables without waiting for the deltas before it to be
+    /// written, and returns those unwritten deltas with the request. Returns `None` if there is no
+    /// request, or if the writer has dropped deltas because the log was closed.
     pub(super) fn take_tables_request_early(&mut self) -> Option<(TablesRequest, Vec<Delta>)> {
         if self.written + self.deltas.len() as u64 != self.pushed {
             return None;
@@ -100,7 +109,8 @@ impl Queue {
         let request = self.tables_requests.pop_front()?;
         let unwritten = request.after.saturating_sub(self.written);
         let unwritten = usize::try_from(unwritten).unwrap_or(usize::MAX);
-        // An entry whose last part is missing has not been applied.
+        // Leave out trailing partial deltas, because an entry whose last part is missing has not
+        // been applied yet.
         let whole = self.deltas.iter().take(unwritten).rposition(|delta| !delta.is_part);
         let deltas = self.deltas.iter().take(whole.map_or(0, |last| last + 1)).cloned().collect();
         Some((request, deltas))
@@ -112,8 +122,10 @@ impl Queue {
         self.tables_requests.pop_front()
     }
 
-    /// Takes the next slice, if its rows may be removed. `scheduled` is the newest compaction whose
-    /// entry was written. Without that entry, the state would still offer these rows to clients.
+    /// Takes the next compaction slice whose rows may be removed now. `scheduled` is the revision
+    /// of the newest compaction whose log entry has been written to the database. Rows must not be
+    /// removed before that entry is written, because the state on disk would still offer their
+    /// revisions to clients.
     pub(super) fn take_slice(&mut self, scheduled: i64) -> Option<CompactionSlice> {
         if self.is_stopping {
             return None;
@@ -128,7 +140,8 @@ impl Queue {
         let held = self.guards.iter().map(|guard| guard.revision).max()?;
         let at = self.slices.iter().position(|slice| is_written(slice) && slice.sifted > held)?;
         let slice = &mut self.slices[at];
-        // A deletion stays, because without it a start would take a held row for the key's newest.
+        // Keep tombstones. Without its tombstone, a row that a guard holds would look like the
+        // key's newest revision to the next start.
         let rows = slice.rows.extract_if(.., |(key, tombstone)| key.main > held && !*tombstone);
         let taken = CompactionSlice { rows: rows.collect(), last: false, ..*slice };
         slice.rows.shrink_to_fit();
@@ -140,8 +153,8 @@ impl Queue {
         Some(taken)
     }
 
-    /// Until when the writer leaves the deltas in the queue to gather more. `None` if there are
-    /// none, or if they should be written now.
+    /// Returns the deadline until which the writer should leave the deltas in the queue to form a
+    /// larger batch. Returns `None` if there are no deltas, or if they should be written now.
     pub(super) fn gathers_until(&self) -> Option<Instant> {
         let until = self.first_pushed.filter(|_| !self.deltas.is_empty())? + GATHER_TIME;
         let is_awaited = self.is_stopping
@@ -153,8 +166,8 @@ impl Queue {
 
     /// Takes the deltas for the next write: whole entries, or the first part of one. Empty if there are none.
     pub(super) fn take_deltas(&mut self) -> Vec<Delta> {
-        // The tables are read between two writes, so a write must end where a request for them
-        // waits.
+        // The tables are read between two writes, so a write must not include deltas that were
+        // pushed after a pending request for the tables.
         let next_request = self.tables_requests.front();
         let count_max =
             next_request.map_or(u64::MAX, |request| request.after.saturating_sub(self.written));
@@ -182,7 +195,7 @@ pub(super) fn row_cost(row: &Row) -> usize {
     row.kv.len() + 96
 }
 
-/// The most that a delta adds to the files. Unit: bytes.
+/// Returns an upper bound on the number of bytes that a delta adds to the files.
 pub(super) fn disk_cost(delta: &Delta) -> u64 {
     let rows: u64 = delta.rows.iter().map(|row| row_bytes(row.kv.len())).sum();
     rows + delta.meta.len() as u64 * row_bytes(32)
@@ -201,7 +214,8 @@ mod tests {
         let rows = Vec::new();
         let meta = Vec::new();
         let delta = Delta { rows, meta, bytes: 1, ..Delta::default() };
-        // Pushed in the future, so that the test does not depend on its speed.
+        // The push time lies in the future, so that the result does not depend on how fast the test
+        // runs.
         let first_pushed = Some(Instant::now() + Duration::from_secs(3600));
         let gathering =
             || Queue { deltas: [delta.clone()].into(), first_pushed, ..Queue::default() };

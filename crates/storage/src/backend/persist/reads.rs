@@ -1,4 +1,4 @@
-//! Reads of old rows, through a read-only database handle that callers take in turn.
+//! Reads old rows through a single read-only database handle, which callers share under a mutex.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,14 +14,16 @@ use crate::base::address::Address;
 use crate::base::blocking::blocking;
 use crate::base::types::{Fatal, RevisionKey, Row};
 
-/// Most rows in one use of the handle, so that others do not wait long for theirs.
+/// The most rows that are read while the handle's mutex is held, so that other readers do not wait
+/// long for the handle.
 const READ_ROWS: usize = 16;
 
 /// Which rows a scan reads, and in which forms.
 #[derive(Clone, Copy)]
 pub(crate) struct Scan {
     pub(crate) from: RevisionKey,
-    /// Limits. The first row may exceed them.
+    /// The maximum number of rows and of bytes to return. The first row is returned even if it
+    /// exceeds the limits.
     pub(crate) rows: usize,
     pub(crate) bytes: usize,
     pub(crate) values: Values,
@@ -31,11 +33,12 @@ pub(crate) struct Scan {
 /// Rows in revision order, and the compressed form of some of them.
 pub(crate) type Scanned = (Vec<Row>, BTreeMap<RevisionKey, CompressedRow>);
 
-/// Rows in revision order. Those whose values are in files lack them, and may have their addresses.
+/// Rows in revision order. A row whose value is in a value file comes without the value, and with
+/// the value's address if one is available.
 pub(crate) type LocatedRows = Vec<(Row, Option<Address>)>;
 
 pub(super) struct ReadHandle {
-    /// `None` after the shutdown.
+    /// The read-only database handle, or `None` after the persister has shut down.
     backend: Mutex<Option<Box<dyn Backend>>>,
     path: PathBuf,
 }
@@ -45,8 +48,8 @@ impl ReadHandle {
         Self { backend: Mutex::new(Some(backend)), path }
     }
 
-    /// Puts each row that exists into its place. The rows are read in the order of the tree, so that each leaf
-    /// is decompressed once.
+    /// Looks up each key in `places`, and stores the row in the slot next to the key if the row
+    /// exists. The rows are read in key order, so that each leaf is decompressed only once.
     pub(super) fn fill(
         &self,
         mut places: Vec<(RevisionKey, &mut Option<Bytes>)>,
@@ -80,12 +83,14 @@ impl ReadHandle {
         let mut backend = self.backend.lock();
         let result = read(backend.as_deref_mut().ok_or_else(stopped)?);
         let result = result.unwrap_or_else(|error| die(&self.path, &error));
-        // A caller with more rows would take the lock again before one that waits.
+        // Unlock fairly. Otherwise a caller with more rows to read would retake the lock ahead of a
+        // waiting thread.
         MutexGuard::unlock_fair(backend);
         Ok(result)
     }
 
-    /// Closes the handle. Reads wait for the guard, and fail if it leaves no new handle.
+    /// Closes the handle, and returns the mutex guard so that the caller can install a new handle.
+    /// Reads block while the guard is held, and fail afterwards if no new handle was installed.
     pub(super) fn close(&self) -> MutexGuard<'_, Option<Box<dyn Backend>>> {
         let mut backend = self.backend.lock();
         if let Some(open) = backend.take() {
@@ -141,8 +146,9 @@ fn decode(key: &[u8], value: Bytes) -> Result<Row, EngineError> {
     Ok(Row { key: row.key, tombstone: row.tombstone, kv: value.slice_ref(row.kv) })
 }
 
-/// Merges two ordered lists without duplicates, and stops at the limits. A scan of the disk that has
-/// reached them must reach them here too, or the queued rows would follow after a gap.
+/// Merges the rows from disk with the queued rows in revision order, drops duplicates, and stops at
+/// the limits. If the disk scan stopped at a limit, the merge must stop at that limit too;
+/// otherwise the queued rows would follow the stored rows after a gap.
 pub(super) fn merge(
     (stored, compressed): Scanned,
     queued: Vec<Row>,

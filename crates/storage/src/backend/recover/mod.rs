@@ -1,12 +1,13 @@
-//! Reads the state on disk: finds the current generation of the database, and checks it. The values
-//! of a large state may be left to the caller.
+//! Reads the state from disk: finds the current generation of the database, and verifies it.
+//! Verifying the values of a large state may be left to the caller.
 //!
 //! Each value has a checksum, and all rows together must match the tally of the last checkpoint.
-//! Reading changes nothing, and what becomes of a damaged state is not decided here. A file that
-//! cannot be read counts neither as damaged nor as missing.
+//! Reading modifies no file, and the caller decides what to do with a damaged state. A file that
+//! cannot be read is treated neither as damaged nor as missing.
 //!
-//! `state/CURRENT` names the current generation, which is a directory next to it. Other generations
-//! are unfinished or replaced. They are removed when a member starts on the current one.
+//! `state/CURRENT` names the current generation, which is a directory next to that file. All other
+//! generations are unfinished or replaced, and are removed when a member starts on the current
+//! generation.
 
 mod reading;
 
@@ -31,9 +32,10 @@ pub(crate) use reading::OpenedGeneration;
 use reading::read_back;
 pub(crate) use reading::{Advance, Prepare, are_few, load};
 
-/// The name of a damaged state in `member`, before its number.
+/// The prefix of the name under which a damaged state is kept in `member`. A number follows the
+/// prefix.
 pub(crate) const SET_ASIDE: &str = "state.bad-";
-/// Limits for the rows of an unfinished entry that one flush removes.
+/// The most rows, and the most bytes, of a partly written entry that are removed per flush.
 const DROPPED_ROWS: usize = 32_768;
 const DROPPED_BYTES: usize = 4 << 20;
 
@@ -43,12 +45,13 @@ pub(crate) struct RecoveredState<L> {
     pub(crate) dir: PathBuf,
     pub(crate) backend: Box<dyn Backend>,
     pub(crate) tables: Tables,
-    /// What the caller has built from the rows.
+    /// The data that the caller built from the rows while they were read.
     pub(crate) loader: L,
 }
 
 impl<L> RecoveredState<L> {
-    /// Replaces the read-only database of the check by one that writes.
+    /// Closes the read-only database that was used for verification, and opens the same files for
+    /// writing.
     ///
     /// # Errors
     /// The files cannot be opened for writing.
@@ -59,8 +62,9 @@ impl<L> RecoveredState<L> {
         Ok(Self { backend, ..self })
     }
 
-    /// Removes the rows of an entry that was written in part; the log has that entry. Until the last step, each
-    /// flush leaves a state that reads the same.
+    /// Removes the rows of a log entry that was only partly written; the entry is applied again
+    /// from the log. The removal is crash-safe: until the final checkpoint, every flush leaves a
+    /// state in which the remaining rows of the entry are still ignored.
     ///
     /// # Errors
     /// The database cannot be written.
@@ -84,11 +88,13 @@ impl<L> RecoveredState<L> {
         self.backend.flush().map(drop)
     }
 
-    /// Moves the long rows of format version 3 out of the tree, by a rewrite. If the disk has no room
-    /// for that, the state serves as it is, and the next start tries again.
+    /// Converts a state of format version 3 with a rewrite that moves its long rows from the tree
+    /// into value files. If the disk has no room for the rewrite, the state is used unconverted,
+    /// and the next start retries.
     ///
     /// # Errors
-    /// The rewrite has failed. `CURRENT` names one of two whole generations.
+    /// The rewrite failed. `CURRENT` then names either the old or the new generation, and that
+    /// generation is complete.
     pub(crate) fn convert(mut self, state_dir: &StateDir) -> Result<Self, OpenError> {
         let bytes = self.tables.long_bytes;
         if bytes == 0 {
@@ -117,20 +123,22 @@ impl<L> RecoveredState<L> {
     }
 }
 
-/// What is in the directory of a state.
+/// The result of reading the directory of a state.
 pub(crate) enum Found {
     /// No generation was ever completed, or the directory is missing.
     Absent,
     Sound(Box<OpenedGeneration>),
-    /// With its last checkpoint, if that can be read.
+    /// The state is damaged. Holds the error that describes the damage, and the last checkpoint if
+    /// it could be read.
     Damaged(OpenError, Option<Checkpoint>),
 }
 
-/// Reads the state in `state_dir`. `prepare` makes something from neighboring rows, on several
-/// threads, and `take` gets that in revision order.
+/// Reads and verifies the state in `state_dir`. `prepare` converts each chunk of consecutive rows,
+/// on several threads, and `take` receives the results in revision order.
 ///
 /// # Errors
-/// Its contents are unknown: a file cannot be read, or a newer version has written it.
+/// The condition of the state cannot be determined, because a file cannot be read or a newer
+/// version of Kelson wrote the state.
 pub(crate) fn find<P: Send + 'static>(
     state_dir: &StateDir,
     values: Values,
@@ -144,7 +152,8 @@ pub(crate) fn find<P: Send + 'static>(
         }
         Ok(None) => {
             checkpoint = newest_checkpoint(state_dir)?;
-            // A generation that has entries was current once.
+            // `CURRENT` is missing. A generation that has applied entries must once have been
+            // current, so in that case the state is damaged, not absent.
             if checkpoint.is_none_or(|checkpoint| checkpoint.applied.index == 0) {
                 return Ok(Found::Absent);
             }
@@ -165,7 +174,8 @@ pub(crate) fn find<P: Send + 'static>(
     }
 }
 
-/// The newest checkpoint that any generation tells, where `CURRENT` names none.
+/// Returns the newest checkpoint found in any generation. This is the fallback for when `CURRENT`
+/// is missing or damaged.
 fn newest_checkpoint(state_dir: &StateDir) -> Result<Option<Checkpoint>, OpenError> {
     let mut newest = None;
     for dir in all_generations(state_dir)? {
@@ -188,11 +198,11 @@ pub(super) fn all_generations(state_dir: &StateDir) -> Result<Vec<PathBuf>, Open
     }
 }
 
-/// Reads a generation whose creation was interrupted, as far as its last checkpoint, and closes it.
-/// Returns the tally of its rows, or `None` if it is damaged.
+/// Verifies a generation whose creation was interrupted, up to its last checkpoint, and closes it
+/// again. Returns the tally of the generation's rows, or `None` if the generation is damaged.
 ///
 /// # Errors
-/// It cannot be read, or reading it does not end.
+/// The generation cannot be read, or reading it times out.
 pub(crate) fn read_unfinished(
     dir: &Path,
     cache_bytes: u64,
@@ -215,7 +225,7 @@ pub(crate) fn read_unfinished(
     }
 }
 
-/// Finds an unused name for a state that is set aside.
+/// Returns an unused path of the form `state.bad-N`, to which a damaged state can be renamed.
 pub(crate) fn unused_path(member_dir: &Path) -> Result<PathBuf, OpenError> {
     for number in 1_u32.. {
         let path = member_dir.join(format!("{SET_ASIDE}{number}"));
@@ -228,8 +238,9 @@ pub(crate) fn unused_path(member_dir: &Path) -> Result<PathBuf, OpenError> {
     unreachable!("numbers do not run out")
 }
 
-/// Creates an empty database where [`find`] has found none, in the place of what an interrupted
-/// creation has left. It has no effect until all of it is durable and `CURRENT` names it.
+/// Creates an empty database after [`find`] has found no state, and removes any leftovers of an
+/// interrupted earlier creation. The new database takes effect only once it is durable and
+/// `CURRENT` names it.
 pub(crate) fn create_empty(state_dir: &StateDir) -> Result<OpenedGeneration, OpenError> {
     make_dir(&state_dir.path)?;
     for dir in all_generations(state_dir)? {

@@ -1,5 +1,6 @@
-//! Reads a whole generation and checks each pair, without changing a file. One thread reads the pairs, because
-//! a disk may hang. Other threads check the rows and prepare them for the caller.
+//! Reads a whole generation and verifies each pair, without modifying any file. A dedicated thread
+//! reads the pairs, so that the caller can time out if the disk hangs. Worker threads verify the
+//! rows and prepare them for the caller.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,29 +19,34 @@ use crate::base::access::Access;
 use crate::base::timeout::Timeout;
 use crate::base::types::{Fatal, LogId};
 
-/// Number of pairs after which the reading thread sends the rows among them ...
+/// The reading thread sends a chunk of rows after it has read this many pairs.
 const CHUNK_PAIRS: usize = 1024;
-/// ... or bytes of rows, so that large rows do not fill the memory.
+/// The reading thread also sends a chunk once the chunk's rows reach this many bytes, so that large
+/// rows do not fill the memory.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Limit for chunks that wait between the reading thread and those that prepare rows.
+/// The capacity of the channel between the reading thread and the threads that prepare rows, in
+/// chunks.
 const CHUNKS_AHEAD: usize = 8;
-/// Limit for prepared chunks that wait for the caller. They are many, so that the reading goes on
-/// while the caller is busy with what it has.
+/// The capacity of the channel that carries prepared chunks to the caller. The capacity is large,
+/// so that reading continues while the caller processes earlier chunks.
 const PARTS_AHEAD: usize = 48;
-/// Values are not skipped unless they take this many times the size of sled's cache. Fewer are read in
-/// a fraction of a second.
+/// Values are skipped only if their total size is at least this multiple of sled's cache size. A
+/// smaller amount is read in a fraction of a second.
 const SKIPPED_CACHES: u64 = 4;
-/// Most threads that prepare rows. The reading thread is not faster than that.
+/// The maximum number of threads that prepare rows. The single reading thread cannot keep more
+/// threads busy.
 const PREPARING_MAX: usize = 4;
-/// Longest time without a message, because a disk may hang.
+/// Reading fails if the caller receives no message from the threads for this long, because the disk
+/// may hang.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// Time between two checks of that limit.
+/// The interval at which the caller checks whether `SILENCE_MAX` has passed.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The directory of a generation, its database, and its tables.
 pub(crate) type OpenedGeneration = (PathBuf, Box<dyn Backend>, Tables);
 
-/// Makes something from neighboring rows, in revision order. Several threads call it.
+/// A function that converts a chunk of consecutive rows, given in revision order, into the form
+/// that the caller needs. Several threads call the function concurrently.
 pub(crate) type Prepare<P> = fn(&[RowRef<'_>]) -> Result<P, Fatal>;
 
 /// The log position of a state on disk.
@@ -48,48 +54,55 @@ pub(crate) type Prepare<P> = fn(&[RowRef<'_>]) -> Result<P, Fatal>;
 pub struct Checkpoint {
     /// The last applied entry.
     pub applied: LogId,
-    /// The last entry in the last snapshot that was installed; index 0 = there was none.
+    /// The last entry in the most recently installed snapshot. Its index is 0 if no snapshot was
+    /// ever installed.
     pub installed: LogId,
 }
 
-/// How much a reading advanced.
+/// The progress that one chunk of rows represents: its number of rows, their size, and the last
+/// revision.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Advance {
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
-    /// Revision of the last of these rows; 0 if there are none.
+    /// The revision of the last row in the chunk, or 0 if the chunk has no rows.
     pub(crate) revision: i64,
 }
 
-/// Neighboring rows from the reading thread. A chunk may have none. It still shows that reading
-/// makes progress.
+/// A batch of consecutive rows from the reading thread. A chunk may be empty, in which case it only
+/// shows that reading is making progress.
 struct Chunk {
     number: usize,
     rows: Vec<(Stored, Stored)>,
 }
 
-/// A message to the caller.
+/// A message from the reading thread or a preparing thread to the calling thread.
 enum Message<P> {
-    /// It comes first, because a start needs it also of a damaged state.
+    /// The state's last checkpoint. It is sent first, because a starting member needs the
+    /// checkpoint even if the state turns out to be damaged.
     Checkpoint(Checkpoint),
     Part(usize, Part<P>),
-    /// The reading thread has sent this many chunks, and there are no more.
+    /// The reading thread has finished. Holds the open database, the tables, and the total number
+    /// of chunks that were sent.
     Read(Box<dyn Backend>, Box<Tables>, usize),
     Failed(StateError),
 }
 
-/// What was made from one chunk, or how the chunk is damaged.
+/// The result of preparing one chunk: the tally of its rows, and either the prepared data or a
+/// description of the damage.
 struct Part<P> {
     tally: Tally,
     made: Result<(Advance, P), String>,
 }
 
-/// Whether so many bytes of long values are simply loaded with their keys.
+/// Returns true if `value_bytes` of values in value files are few enough to be read along with the
+/// keys, instead of being skipped.
 pub(crate) fn are_few(value_bytes: u64, cache_bytes: u64) -> bool {
     value_bytes < cache_bytes.saturating_mul(SKIPPED_CACHES)
 }
 
-/// As [`read_back`], for a generation that is to replace another one. Only one thread prepares rows.
+/// Like [`read_back`], but for a generation that is going to replace the live generation. Only one
+/// thread prepares rows.
 pub(crate) fn load<P: Send + 'static>(
     dir: &Path,
     cache_bytes: u64,
@@ -100,9 +113,12 @@ pub(crate) fn load<P: Send + 'static>(
     read_with(1, dir, cache_bytes, Values::Skip, prepare, take, &mut None).map_err(failed)
 }
 
-/// Reads a whole generation on separate threads, and returns a read-only database. The threads are abandoned if they do not finish. `take`
-/// gets what `prepare` has made, in revision order. Values are read despite `Skip` if they are few or
-/// suspect; the caller must check those that were skipped. `checkpoint` is set as soon as it is known.
+/// Reads and verifies a whole generation on separate threads, and returns it as a read-only
+/// database. The threads are abandoned if they hang. `take` receives the results of `prepare` in
+/// revision order. `checkpoint` is set as soon as the checkpoint has been read.
+///
+/// Even with `Values::Skip`, values are read if there are few of them or if an earlier read of a
+/// value has failed. The caller must verify any values that were skipped.
 pub(super) fn read_back<P: Send + 'static>(
     dir: &Path,
     cache_bytes: u64,
@@ -152,14 +168,15 @@ fn read_with<P: Send + 'static>(
             }
             Err(error) => Message::Failed(StateError::of_engine(&path, &error)),
         };
-        // Sending fails if the other side has given up waiting.
+        // Sending fails only if the calling thread has stopped waiting.
         let _ = out.send(message);
     };
     start_thread("state-open", Box::new(read))?;
     take_parts(dir, &messages, &mut take, checkpoint)
 }
 
-/// Takes what the threads send until everything has arrived or the reading has failed.
+/// Receives the threads' messages and passes the prepared chunks to `take` in order, until all
+/// chunks have arrived or reading has failed.
 fn take_parts<P>(
     dir: &Path,
     messages: &Receiver<Message<P>>,
@@ -167,7 +184,7 @@ fn take_parts<P>(
     checkpoint: &mut Option<Checkpoint>,
 ) -> Result<OpenedGeneration, StateError> {
     let mut timeout = Timeout::new(SILENCE_MAX, CHECK_EVERY);
-    // Parts that came before an earlier one.
+    // Prepared chunks that arrived out of order, by chunk number.
     let mut waiting = BTreeMap::new();
     let mut taken = 0;
     let mut tally = Tally::default();
@@ -177,7 +194,8 @@ fn take_parts<P>(
         while let Some(Part { tally: part_tally, made }) = waiting.remove(&taken) {
             taken += 1;
             tally.append(part_tally);
-            // After damage, the reading goes on to its end, which may be an error of the disk.
+            // After damage is found, keep reading to the end, because reading may still fail with
+            // an I/O error, which takes precedence over the damage.
             if damage.is_none() {
                 let done = made.and_then(|(advance, part)| {
                     take(advance, part).map_err(|fatal| fatal.to_string())
@@ -193,7 +211,8 @@ fn take_parts<P>(
         match messages.recv_timeout(CHECK_EVERY) {
             Err(RecvTimeoutError::Timeout) => {
                 if timeout.is_over() {
-                    // A disk that hangs says nothing about the files.
+                    // Report a read error, because a hanging disk is no evidence that the files are
+                    // damaged.
                     let silence = std::io::Error::other("reading it takes too long");
                     return Err(StateError::unread(dir, silence));
                 }
@@ -259,7 +278,8 @@ fn prepare_rows<P>(
     Ok((advance, part))
 }
 
-/// Reads every pair. Sends the rows, and returns the other tables and the number of chunks.
+/// Reads every pair of the database. Sends the rows to `out` in chunks, and returns the database,
+/// the other tables and the number of chunks.
 fn read_all(
     dir: &Path,
     mut tree: Box<dyn Backend>,
@@ -277,7 +297,7 @@ fn read_all(
     let values = if are_few || backend.is_suspect() { Values::Read } else { values };
     let mut tables = Tables::default();
     let mut rows = Vec::with_capacity(CHUNK_PAIRS);
-    // The number of chunks so far, and what was read since the last one.
+    // The number of chunks sent so far, and the pairs and bytes read since the last chunk.
     let mut number = 0;
     let mut pairs = 0;
     let mut bytes = 0;
@@ -320,7 +340,8 @@ fn read_all(
     }
 }
 
-/// `None` if the checkpoint cannot be read. The reading of all pairs then reports the error.
+/// Reads the last checkpoint. Returns `None` if it cannot be read; the scan of all pairs then
+/// reports the error.
 fn checkpoint_of(backend: &mut dyn Backend) -> Option<Checkpoint> {
     let mut tables = Tables::default();
     tables.add_pair(keys::APPLIED, &backend.get(keys::APPLIED).ok()??).ok()?;
@@ -330,15 +351,15 @@ fn checkpoint_of(backend: &mut dyn Backend) -> Option<Checkpoint> {
     Some(Checkpoint { applied: tables.applied, installed: tables.installed })
 }
 
-/// The format version of a database; `None` if it has none, or a damaged one.
+/// Returns the format version of a database, or `None` if the version is missing or damaged.
 fn schema_of(backend: &mut dyn Backend) -> Result<Option<u32>, EngineError> {
     let Some(value) = backend.get(keys::SCHEMA)? else { return Ok(None) };
     let mut tables = Tables::default();
     Ok(tables.add_pair(keys::SCHEMA, &value).ok().and(tables.schema))
 }
 
-/// Fails if the format is newer than this version of Kelson. In a newer format, an unknown key is no
-/// damage.
+/// Fails if the format is newer than this version of Kelson supports. This check comes before the
+/// scan, because an unknown key in a newer format is not damage.
 fn check_schema(dir: &Path, schema: Option<u32>) -> Result<(), StateError> {
     match schema {
         Some(schema) if schema > SCHEMA_WITHIN_ENTRY => {
@@ -371,8 +392,9 @@ mod tests {
 
     fn write(dir: &Path, round: i64) {
         let mut backend = Box::new(open_waiting_for_lock(dir, CACHE).expect("opens"));
-        // sled rewrites whole leaves, so new leaves reuse the file positions of old ones.
-        // The last leaves stay, because the tables are read from there first.
+        // sled rewrites whole leaves, so new leaves reuse the file positions of old leaves. Later
+        // rounds leave the last leaves untouched, because the tables are read from those leaves
+        // first.
         for part in 0..if round == 1 { 21 } else { 20 } {
             let pair = |n: i64| {
                 let kv = Bytes::from(format!("{}", n ^ round));
@@ -385,8 +407,8 @@ mod tests {
         backend.close();
     }
 
-    /// Messages must arrive even if there are many pairs but no rows. Otherwise reading would run
-    /// into the time limits.
+    /// Chunks must be sent even if the database has many pairs but no rows. Otherwise the caller
+    /// would see no progress and time out.
     #[test]
     fn pairs_that_are_not_rows_cause_messages_too() {
         let temp = tempfile::tempdir().expect("a directory");
@@ -437,8 +459,8 @@ mod tests {
     mod slow {
         use super::*;
 
-        /// The metadata is older than the leaves, so a slot holds another valid leaf than the expected one.
-        /// sled would search for the expected leaf forever.
+        /// The metadata is older than the leaves, so a slot holds a valid leaf that is not the leaf
+        /// named by the metadata. sled would search for the expected leaf forever.
         #[test]
         fn a_database_with_outdated_metadata_is_refused() {
             let temp = tempfile::tempdir().expect("a directory");

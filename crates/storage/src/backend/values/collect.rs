@@ -1,5 +1,6 @@
-//! Frees files in which many entries are unused, by moving the others to the newest file. That writes
-//! at most four times what compactions have removed, and more only while the disk is full.
+//! Garbage collection for value files. A file with many unused entries is freed by moving its live
+//! entries to the newest file. Collection writes at most four times as many bytes as compactions
+//! have removed, except while the disk is nearly full.
 
 use std::collections::BTreeSet;
 
@@ -8,16 +9,18 @@ use super::files::{Files, failure};
 use super::reader::{ValueReader, pointer_in};
 use crate::backend::engine::{Backend, CompressedRow, CompressedRows, EngineError, Pair};
 
-/// Limits for one step, in entries and in bytes of moved rows.
+/// The limits for one step of garbage collection: the number of entries examined, and the bytes of
+/// rows moved.
 const STEP_ENTRIES: usize = 8192;
 const STEP_BYTES: usize = 4 << 20;
 
-/// Walks through one sparse file after the other.
+/// The state of garbage collection, which scans one mostly unused (sparse) value file at a time.
 #[derive(Default)]
 pub(super) struct Collector {
-    /// The file and the position of the next entry.
+    /// The number of the file being collected, and the offset of the next entry to examine in it.
     next: Option<(u64, u64)>,
-    /// Files in which damage hides entries from a walk. They stay until a defragmentation.
+    /// Files that cannot be collected, because damage prevents scanning their entries. These files
+    /// remain until a defragmentation.
     left: BTreeSet<u64>,
 }
 
@@ -26,8 +29,9 @@ impl Collector {
         self.next.is_none()
     }
 
-    /// Takes the next rows out of a sparse file; `None` if there is no such file. The caller writes them
-    /// again before the next flush. Values stay compressed if the newest file has their dictionary.
+    /// Takes the next batch of live rows out of a sparse file, or returns `None` if no file is
+    /// worth collecting. The caller must write the rows again before the next flush. Values stay
+    /// compressed if the newest file uses the same dictionary.
     pub(super) fn take(
         &mut self,
         files: &mut Files,
@@ -81,7 +85,7 @@ impl Collector {
                 break;
             }
         }
-        // The number of an unused file may be taken again.
+        // Forget a file that has become unused, because its number may be reused for a new file.
         self.next = (files.records[&number].used > 0).then_some((number, at));
         Ok(Some(rows))
     }

@@ -1,5 +1,6 @@
-//! Compresses values one by one, so that a read decompresses only what it returns. What values have in common
-//! is in the dictionary of their file, which is learned from the file before it.
+//! Compresses each value separately, so that a read decompresses only the values that it returns.
+//! Content that values have in common goes into the dictionary of their value file, which is
+//! trained on the previous file.
 
 use std::borrow::Cow;
 use std::io;
@@ -9,19 +10,25 @@ use zstd::zstd_safe::{self, CCtx, CParameter, DictAttachPref};
 use super::file::{ValueFile, damaged};
 use crate::base::compressed::{CHECKSUM_FRAME_LEN, DICTIONARY_MAX, Dictionary, append_checksum};
 
-/// zstd level. Each member compresses each value, and each read decompresses it. This level leaves literals as
-/// they are, which halves the time of a read. A pod then takes a quarter more bytes.
+/// The zstd compression level. Speed matters, because every member compresses every value, and
+/// every read decompresses it. This level does not entropy-code literals, which halves the time of
+/// a read, and makes a compressed Kubernetes pod a quarter larger.
 const LEVEL: i32 = -1;
-/// Shortest repetition that zstd looks for, and the longest that it allows. Both directions take time for each
-/// match, and shorter ones save a pod only 2 %. Unit: bytes.
+/// The minimum match length for zstd, set to the highest value that zstd allows. Each match costs
+/// time in both compression and decompression, and shorter matches would shrink a Kubernetes pod by
+/// only 2 %. Unit: bytes.
 const MATCH_MIN: u32 = 7;
-/// A value stays as it is unless compression saves this part of it.
+/// A value is stored uncompressed unless compression saves more than its length divided by this
+/// number.
 const GAIN_PART: usize = 16;
-/// About so many bytes of values make a dictionary. Learning takes time in proportion to them.
+/// The approximate number of sample bytes on which a dictionary is trained. Training time is
+/// proportional to this number.
 const SAMPLE_BYTES: u64 = 1 << 20;
-/// Longer values gain little from a dictionary, and are no samples. Unit: bytes.
+/// Values longer than this are not used as training samples, because they gain little from a
+/// dictionary. Unit: bytes.
 const SAMPLE_MAX: u32 = 128 << 10;
-/// This part of the samples is not learned from, and shows which dictionary compresses best.
+/// One in this many samples is held out from training, and is used to test which dictionary
+/// compresses best.
 const TEST_PART: usize = 5;
 
 /// Compresses the values for one file.
@@ -45,7 +52,8 @@ impl Compressor {
         Ok(Self { context, compressed: Vec::new() })
     }
 
-    /// The bytes for the file: fewer than those of the value, or the value itself.
+    /// Returns the bytes to store in the value file: the compressed value with its checksum, or the
+    /// unchanged value if compression gains too little.
     pub(super) fn compress<'a>(&mut self, value: &'a [u8], row_checksum: u32) -> Cow<'a, [u8]> {
         let compressed = &mut self.compressed;
         compressed.clear();
@@ -61,22 +69,26 @@ impl Compressor {
     }
 }
 
-/// Chooses the dictionary for the file after this one, which has about `uncompressed_bytes` of values. It is
-/// empty if they do not compress. A new one must be clearly better than the `known` ones, because each
-/// stays in memory as long as any value needs it.
+/// Chooses the dictionary for the value file that follows `file`, by sampling the roughly
+/// `uncompressed_bytes` of values in `file`. The dictionary is empty if the values do not compress.
+/// A newly trained dictionary is chosen only if it is clearly better than all `known` dictionaries,
+/// because each dictionary stays in memory as long as any value needs it.
 pub(super) fn next_dictionary(
     file: &ValueFile,
     uncompressed_bytes: u64,
     known: &[&Dictionary],
 ) -> io::Result<Vec<u8>> {
     let (samples, sizes) = sample(file, uncompressed_bytes)?;
-    // Learning takes far longer than this test. Values that do not compress alone may repeat each other.
+    // Test first whether the samples compress at all, because training takes far longer. The
+    // samples are compressed together, because values that do not compress alone may still resemble
+    // each other.
     if matches!(Compressor::new(&[])?.compress(&samples, 0), Cow::Borrowed(_)) {
         return Ok(Vec::new());
     }
     let (learned_sizes, test_sizes) = sizes.split_at(sizes.len() - sizes.len() / TEST_PART);
     let (learned, test) = samples.split_at(learned_sizes.iter().sum());
-    // Each file has a copy, which must stay small beside its values.
+    // Every value file stores a copy of its dictionary, so the dictionary must stay small relative
+    // to the file's values.
     let len = DICTIONARY_MAX.min(samples.len() / 16);
     let new = zstd::dict::from_continuous(learned, learned_sizes, len).unwrap_or_default();
     let compressed_len = |dictionary: &[u8]| {
@@ -94,7 +106,7 @@ pub(super) fn next_dictionary(
     Ok(best.map_or(new, |(_, bytes)| bytes.clone()))
 }
 
-/// Values from all parts of a file, one after the other, and their lengths.
+/// Samples values evenly from the whole file. Returns the concatenated samples and their lengths.
 fn sample(file: &ValueFile, uncompressed_bytes: u64) -> io::Result<(Vec<u8>, Vec<usize>)> {
     let stride = (uncompressed_bytes.max(file.len()) / SAMPLE_BYTES).max(1);
     let mut samples = Vec::new();
@@ -113,7 +125,8 @@ fn sample(file: &ValueFile, uncompressed_bytes: u64) -> io::Result<(Vec<u8>, Vec
         }
         match file.read_value(location, &mut samples) {
             Ok(()) => sizes.push(location.len as usize),
-            // Perhaps no row needs this entry any more. If one does, reading that row fails.
+            // Skip a damaged entry, which may no longer be in use. If a row does refer to the
+            // entry, reading that row reports the damage.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => samples.truncate(start),
             Err(error) => return Err(error),
         }

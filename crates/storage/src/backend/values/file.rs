@@ -1,5 +1,6 @@
-//! One value file: a head with a dictionary, then entries. Like the tree, it changes on disk only at
-//! a flush; until then new entries are in memory.
+//! A single value file, which consists of a header with a compression dictionary, followed by
+//! entries. Like the tree, a value file changes on disk only at a flush, and new entries are
+//! buffered in memory until then.
 
 use std::fs::File;
 use std::io;
@@ -14,19 +15,21 @@ use crate::base::compressed::{CompressedValue, DICTIONARY_MAX, Dictionary};
 use crate::base::handle::Handle;
 
 const MAGIC: &[u8; 8] = b"KELSONV1";
-/// The magic, and the length and the checksum of the dictionary.
+/// The length of a file's fixed header: the magic bytes, and the length and checksum of the
+/// dictionary.
 const HEAD_LEN: usize = 16;
-/// An entry begins with the length of its key, and the stored and the uncompressed length of its value.
+/// The length of an entry's header, which holds the length of the key, and the stored and
+/// uncompressed lengths of the value.
 const ENTRY_HEAD_LEN: usize = 9;
 /// A row's key has at most this length.
 const KEY_MAX: usize = 19;
 
-/// A file that any number of threads read.
+/// An open value file, which any number of threads can read concurrently.
 pub(super) struct ValueFile {
     number: u64,
     path: PathBuf,
     pub(super) shared: Arc<SharedFile>,
-    /// Number of bytes on disk; `tail` follows them.
+    /// The number of bytes on disk. The buffered bytes in `tail` follow at this offset.
     written: u64,
     tail: Vec<u8>,
 }
@@ -54,7 +57,7 @@ pub(super) fn path_of(dir: &Path, number: u64) -> PathBuf {
 }
 
 impl ValueFile {
-    /// A file that the next flush creates.
+    /// Creates a new value file in memory. The next flush creates the file on disk.
     pub(super) fn new(dir: &Path, number: u64, dictionary: &[u8]) -> Self {
         let len = dictionary.len() as u32;
         let sum = crc32c::crc32c(dictionary);
@@ -63,7 +66,7 @@ impl ValueFile {
         Self { number, path, shared: Arc::default(), written: 0, tail }
     }
 
-    /// Opens a file of which the last flush has written `len` bytes.
+    /// Opens an existing value file whose length was `len` at the last completed flush.
     pub(super) fn open(dir: &Path, number: u64, len: u64, access: Access) -> io::Result<Self> {
         let path = path_of(dir, number);
         let file = access.open(&path)?;
@@ -82,7 +85,7 @@ impl ValueFile {
         self.written + self.tail.len() as u64
     }
 
-    /// Makes room for entries with these stored lengths.
+    /// Reserves buffer capacity for entries whose values have these stored lengths.
     pub(super) fn reserve(&mut self, lens: impl Iterator<Item = usize>) {
         self.tail.reserve(lens.map(|len| ENTRY_HEAD_LEN + KEY_MAX + len).sum());
     }
@@ -101,8 +104,9 @@ impl ValueFile {
         Location { file: self.number, offset, stored_len, len }
     }
 
-    /// Writes and syncs the new entries, while others read. Returns the file if it is new; its name
-    /// is not synced. [`Self::mark_written`] must follow.
+    /// Writes and syncs the buffered entries, while other threads may continue to read. Returns the
+    /// open file if this call created it; the directory is not synced. The caller must call
+    /// [`Self::mark_written`] afterwards.
     pub(super) fn write_tail(&self) -> io::Result<Option<File>> {
         let write = |file: &File| {
             file.write_all_at(&self.tail, self.written)?;
@@ -116,7 +120,7 @@ impl ValueFile {
         write(&file).map(|()| Some(file))
     }
 
-    /// Whether no flush has created it yet.
+    /// Returns true if the file exists only in memory, because no flush has created it yet.
     pub(super) fn is_new(&self) -> bool {
         self.shared.handle.get().is_none()
     }
@@ -125,7 +129,8 @@ impl ValueFile {
         !self.tail.is_empty()
     }
 
-    /// Forgets the new entries, which are on disk. Returns their length.
+    /// Drops the buffered entries after `write_tail` has written them to disk, and returns their
+    /// length.
     pub(super) fn mark_written(&mut self, created: Option<File>) -> u64 {
         if let Some(file) = created {
             self.shared.handle.get_or_init(|| Handle::new(file, Access::Write));
@@ -135,7 +140,8 @@ impl ValueFile {
         len
     }
 
-    /// Removes what an interrupted flush has appended.
+    /// Truncates the file to its recorded length, which removes any bytes that an interrupted flush
+    /// has appended.
     pub(super) fn cut(&self) -> io::Result<()> {
         match self.shared.handle.get() {
             Some(file) if self.path.metadata()?.len() > self.written => {
@@ -145,7 +151,8 @@ impl ValueFile {
         }
     }
 
-    /// Appends `len` bytes from a position to `out`. No entry lies partly on disk.
+    /// Appends the `len` bytes at `offset` to `out`. The range must be entirely on disk or entirely
+    /// in the buffer, which is true of every entry.
     fn read(&self, offset: u64, len: usize, out: &mut Vec<u8>) -> io::Result<()> {
         let end = offset.saturating_add(len as u64);
         match self.shared.handle.get() {
@@ -182,8 +189,9 @@ impl ValueFile {
         Ok((HEAD_LEN + self.dictionary()?.bytes.len()) as u64)
     }
 
-    /// The entry at a position; `None` at the end, or if these bytes are no entry. They have no
-    /// checksum, so only a pointer to the entry shows that it is right.
+    /// Reads the entry at offset `at`. Returns `None` at the end of the file, or if the bytes there
+    /// are not a valid entry. An entry's header has no checksum, so the result can be trusted only
+    /// if a pointer in the tree matches it.
     pub(super) fn entry(&self, at: u64) -> io::Result<Option<Entry>> {
         let end = if at < self.written { self.written } else { self.len() };
         let len = end.saturating_sub(at).min((ENTRY_HEAD_LEN + KEY_MAX) as u64) as usize;
@@ -212,7 +220,8 @@ impl ValueFile {
         }
     }
 
-    /// A compressed value as the file has it. Checks nothing but its dictionary.
+    /// Reads a compressed value without decompressing it. Only the file's dictionary is verified,
+    /// not the value.
     pub(super) fn read_compressed(&self, location: Location) -> io::Result<CompressedValue> {
         let mut bytes = Vec::with_capacity(location.stored_len.min(1 << 20) as usize);
         self.read(location.offset, location.stored_len as usize, &mut bytes)?;
@@ -229,8 +238,8 @@ pub(super) fn damaged(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-/// Body of the fuzz target: reads any bytes as a file. The second attempt has a correct head, so that
-/// zstd and the decoder of entries are reached too.
+/// Body of the fuzz target, which reads arbitrary bytes as a value file. The second attempt uses a
+/// valid header, so that the input also reaches zstd and the decoder of entries.
 pub(super) fn fuzz(data: &[u8]) {
     let mut file = ValueFile::new(Path::new(""), 1, &[]);
     file.tail = data.to_vec();
@@ -243,7 +252,8 @@ pub(super) fn fuzz(data: &[u8]) {
     while let Some(entry) = file.entry(at).expect("it is in memory") {
         assert!(entry.end() > at);
         at = entry.end();
-        // A member reads only the lengths that a pointer has, under its checksum.
+        // Skip huge lengths. A member uses only lengths from a pointer, where a checksum protects
+        // them.
         if entry.location.len < 1 << 20 {
             let _ = file.read_value(entry.location, &mut Vec::new());
         }

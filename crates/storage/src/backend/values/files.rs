@@ -1,8 +1,9 @@
-//! The value files of one database, as its writer keeps them: which one takes new values, how much of
-//! each is in use, and when one is made and removed.
+//! Manages the value files of one database for its writer: which file receives new values, how much
+//! of each file is in use, and when a file is created or removed.
 //!
-//! The tree names each file in a record, with its length. A flush syncs the files before the tree, and
-//! removes a file after the tree has ceased to name it. So the tree of any flush finds its values.
+//! The tree has a record for each value file, which includes the file's length. A flush syncs the
+//! value files before the tree, and removes a file only after the flushed tree has no record of it.
+//! After a crash, the tree therefore always finds all values that it points to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,44 +25,51 @@ use crate::base::access::Access;
 use crate::base::compressed::{DICTIONARY_MAX, Dictionary};
 use crate::base::preallocation;
 
-/// A file is full at this part of all files, so that their number stays small ...
+/// A value file is full when it reaches the total size of all value files divided by this number,
+/// which keeps the number of files small.
 const FULL_PART: u64 = 32;
-/// ... or at this length, so that freeing one does not take long. Unit: bytes.
+/// A value file is always full at this length, so that collecting one file does not take long.
+/// Unit: bytes.
 const FULL_MAX: u64 = 128 << 20;
-/// The unused entries of all files may take this part of what the used ones take. The quota counts them.
+/// Garbage collection tolerates unused entries up to the size of all used entries divided by this
+/// number. The garbage is limited because it counts against the quota.
 const WASTE_PART: u64 = 4;
-/// The same while the disk is full.
+/// The divisor that replaces `WASTE_PART` while the disk is nearly full.
 const WASTE_PART_IF_FULL: u64 = 32;
-/// Number of dictionaries of earlier files that are tried for a new one.
+/// The number of dictionaries from earlier files that are tried as candidates for a new file.
 const TRIED_DICTIONARIES: usize = 8;
-/// A dictionary is trained for one in so many files, and after the compression ratio has changed by this part.
+/// A new dictionary is trained once every `TRAINED_EVERY` files, and also whenever the compression
+/// ratio has changed by the fraction `RATIO_CHANGE`.
 const TRAINED_EVERY: u64 = 16;
 const RATIO_CHANGE: f64 = 0.125;
-/// A write with several times this many bytes, as in a restore, is compressed by up to so many threads.
+/// A large write, such as in a restore, is compressed in parallel, with one thread per `PART_BYTES`
+/// of values and at most `PARTS_MAX` threads.
 const PART_BYTES: usize = 1 << 20;
 const PARTS_MAX: usize = 4;
 
-/// The files by number. A reader holds the lock from before it finds a pointer until it has the
-/// value, so that the file is not removed in between.
+/// The open value files, by number. A reader must hold the read lock from before it looks up a
+/// pointer until it has read the value, so that the file cannot be removed in between.
 pub(super) type OpenFiles = Arc<RwLock<BTreeMap<u64, ValueFile>>>;
 
 pub(super) struct Files {
     dir: PathBuf,
     pub(super) open: OpenFiles,
-    /// The last one is that of the file for new values.
+    /// The record of each value file, by number. The file with the highest number receives new
+    /// values.
     pub(super) records: BTreeMap<u64, FileRecord>,
-    /// Files whose records differ from those in the tree.
+    /// The numbers of the files whose records have changed since the last flush.
     changed: BTreeSet<u64>,
-    /// For the last file, one for each part of a write; made when they are needed.
+    /// Compressors that use the dictionary of the newest file, one for each parallel part of a
+    /// write. They are created on demand.
     compressors: Vec<Compressor>,
-    /// No file is full below this length. Unit: bytes.
+    /// The minimum length at which a value file counts as full. Unit: bytes.
     full_min: u64,
-    /// What an interrupted flush has left is gone.
+    /// True once the leftovers of any interrupted flush have been removed.
     is_tidy: bool,
 }
 
 impl Files {
-    /// Opens the files that the tree names. Changes nothing.
+    /// Opens the value files for which the tree has records. No file is modified.
     pub(super) fn open(
         dir: PathBuf,
         tree: &mut dyn Backend,
@@ -97,7 +105,8 @@ impl Files {
             self.compressors.push(made.map_err(failure("write", &self.dir, number))?);
         }
         let split: Vec<_> = rows.iter().map(|(key, value)| (key, SplitRow::of(value))).collect();
-        // Compressed first, so that readers wait only for the copying.
+        // Compress before taking the write lock, so that readers wait only while the bytes are
+        // copied.
         let parts = split.par_chunks(split.len().div_ceil(parts)).zip(&mut self.compressors);
         let compressed = parts.flat_map_iter(|(rows, compressor)| {
             rows.iter().map(|(_, row)| compressor.compress(row.moved(), row.checksum()))
@@ -119,8 +128,8 @@ impl Files {
         Ok(())
     }
 
-    /// Adds compressed values to files with their dictionaries. Returns the pairs
-    /// for the tree.
+    /// Appends already compressed values to value files that have the matching dictionaries, and
+    /// starts new files where needed. Returns the pointers to write to the tree.
     pub(super) fn adopt(&mut self, rows: &[(Bytes, CompressedRow)]) -> Vec<Pair> {
         let mut pairs = Vec::with_capacity(rows.len());
         let full_len = self.full_len();
@@ -149,7 +158,7 @@ impl Files {
     }
 
     fn full_len(&self) -> u64 {
-        // The first file has no dictionary, so it ends early.
+        // The first file has no dictionary and compresses poorly, so it is kept short.
         if self.records.len() == 1 && self.records.contains_key(&1) {
             return self.full_min / 4;
         }
@@ -157,14 +166,15 @@ impl Files {
         (all / FULL_PART).min(FULL_MAX).max(self.full_min)
     }
 
-    /// Begins the file that takes new values from now on. Returns its number.
+    /// Starts a new value file, which receives all new values from now on, and returns its number.
     pub(super) fn begin_file(&mut self) -> Result<u64, EngineError> {
         let Some((&last, record)) = self.records.last_key_value() else {
             return Ok(self.begin_with(&[]));
         };
         let open = self.open.read();
         let mut known: Vec<&Dictionary> = Vec::new();
-        // A dictionary that cannot be read is no candidate. If a row needs it, reading that row fails.
+        // Skip dictionaries that cannot be read. If a row needs such a dictionary, reading that row
+        // reports the error.
         for dictionary in open.values().rev().filter_map(|file| file.dictionary().ok()) {
             if known.len() == TRIED_DICTIONARIES {
                 break;
@@ -181,8 +191,9 @@ impl Files {
         Ok(self.begin_with(&chosen))
     }
 
-    /// Whether the last two files compress alike, so that training a dictionary would likely be in vain. It
-    /// takes more CPU than compressing a small file.
+    /// Returns true if the last two files have similar compression ratios and no periodic
+    /// retraining is due, so that training a new dictionary is unlikely to help. Training takes
+    /// more CPU time than compressing a small file.
     fn is_steady(&self) -> bool {
         let mut newest = self.records.iter().rev();
         let (Some((number, last)), Some((_, before))) = (newest.next(), newest.next()) else {
@@ -202,7 +213,8 @@ impl Files {
         number
     }
 
-    /// Subtracts a removed pointer from the record of its file.
+    /// Marks the entry at `location` as unused in its file's record, after the pointer to the entry
+    /// has been removed.
     pub(super) fn release(&mut self, key: &[u8], location: Location) -> Result<(), EngineError> {
         let released = self.records.get_mut(&location.file).and_then(|record| {
             record.used = record.used.checked_sub(entry_len(key, location))?;
@@ -214,11 +226,13 @@ impl Files {
         released.ok_or_else(|| failed(damaged("its record does not count a row")))
     }
 
-    /// The emptiest file that is worth freeing, of those that are not `left`. That is so if moving its
-    /// values frees more than it writes, or if all files together waste too much.
+    /// Returns the value file with the lowest share of live data among the files that are worth
+    /// collecting, ignoring the files in `left`. A file is worth collecting if moving its values
+    /// frees more than it writes, or if all files together hold too much garbage.
     pub(super) fn sparsest(&self, left: &BTreeSet<u64>, is_full: bool) -> Option<u64> {
         let part = if is_full { WASTE_PART_IF_FULL } else { WASTE_PART };
-        // A new file may get a dictionary too, so that part is never gained.
+        // Do not count the dictionary as garbage, because the file that receives the moved values
+        // may need a dictionary too.
         let waste = |it: &FileRecord| it.len.saturating_sub(it.used + DICTIONARY_MAX as u64);
         let files = || self.records.iter().filter(|(n, it)| it.used > 0 && !left.contains(n));
         let used: u64 = files().map(|(_, it)| it.used).sum();
@@ -255,7 +269,8 @@ impl Files {
         Ok(written)
     }
 
-    /// Makes the new entries of a file durable, and its name. Returns their length.
+    /// Makes the buffered entries of a file durable, and also the file's name if the file is new.
+    /// Returns the number of bytes written.
     fn write(&mut self, number: u64) -> Result<u64, EngineError> {
         let unnamed = |error| failed("flush", &self.dir, &error);
         let open = self.open.read();
@@ -275,7 +290,7 @@ impl Files {
         Ok(open.get_mut(&number).expect("each record has its file").mark_written(created))
     }
 
-    /// Removes a file that the tree on disk does not name.
+    /// Removes a value file after the flushed tree has dropped the file's record.
     fn remove(&mut self, number: u64) {
         if self.records.last_key_value().is_some_and(|(last, _)| *last == number) {
             self.compressors.clear();
@@ -291,8 +306,9 @@ impl Files {
         }
     }
 
-    /// Removes what lies beyond the records. This waits for the first flush, because a database that
-    /// turns out to be damaged or outdated must stay as it is.
+    /// Removes the leftovers of an interrupted flush: files without a record, and bytes beyond a
+    /// file's recorded length. This cleanup is deferred until the first flush, because a database
+    /// that turns out to be damaged or outdated must not be modified.
     fn tidy(&self) -> io::Result<()> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -313,7 +329,7 @@ impl Files {
     }
 }
 
-/// Counts a pointer in the record of its file.
+/// Adds the entry at `location` to the used bytes in its file's record.
 pub(super) fn add(record: &mut FileRecord, key: &[u8], location: Location) {
     record.used += entry_len(key, location);
     record.uncompressed += u64::from(location.len);
@@ -323,7 +339,8 @@ fn failed(doing: &'static str, path: &Path, error: &dyn std::fmt::Display) -> En
     EngineError { doing, cause: format!("{}: {error}", path.display()) }
 }
 
-/// Makes the error for a file.
+/// Returns a function that converts an I/O error into an `EngineError` with the path of the value
+/// file `number`.
 pub(super) fn failure(
     doing: &'static str,
     dir: &Path,

@@ -1,4 +1,5 @@
-//! Reads long values without the tree's records of their files, for a state that is damaged.
+//! Reads values from value files without relying on the tree's records of those files, in order to
+//! salvage a damaged state.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,14 +13,15 @@ use crate::backend::keys;
 use crate::base::access::Access;
 use crate::base::types::Row;
 
-/// What is left of a row.
+/// The part of a row that could be recovered from a damaged state.
 pub(crate) enum Rescued {
     Whole(Row),
     WithoutValue(Row),
     Nothing,
 }
 
-/// The value files of one generation.
+/// Reads the value files of one damaged generation, and opens each file when a pointer first refers
+/// to it.
 pub(crate) struct LooseValues {
     reader: ValueReader,
     open: BTreeMap<u64, ValueFile>,
@@ -32,10 +34,11 @@ impl LooseValues {
         Self { reader, open: BTreeMap::new() }
     }
 
-    /// The row of a pair in the tree.
+    /// Recovers as much as possible of the row that the tree stores as the pair of `key` and
+    /// `stored`.
     ///
     /// # Errors
-    /// The system cannot read a file now.
+    /// The operating system fails to read a value file.
     pub(crate) fn rescue(&mut self, key: &[u8], stored: &[u8]) -> io::Result<Rescued> {
         let whole = |value| keys::decode_row(key, value).map_or(Rescued::Nothing, Rescued::Whole);
         let pointer = match pointer_in(key, stored) {

@@ -1,8 +1,10 @@
-//! The database of a generation: sled's tree, and beside it files with the values of long rows.
+//! The database of a generation, which consists of sled's tree and of value files that hold the
+//! values of long rows.
 //!
-//! sled reads, writes and caches whole leaves of up to 128 pairs, whatever their size. With long
-//! values in them, no memory limit holds, and a small change writes megabytes. So the tree has only
-//! a pointer for such a row. Callers get the pairs that they wrote.
+//! sled reads, writes and caches whole leaves of up to 128 pairs, regardless of their size. If
+//! leaves contained long values, no memory limit could be kept, and a small change would write
+//! megabytes. The tree therefore stores only a pointer for a long row. The indirection is
+//! transparent: by default, callers read back the same pairs that they wrote.
 
 mod collect;
 mod compress;
@@ -32,22 +34,23 @@ use files::{Files, failure};
 pub(super) use loose::{LooseValues, Rescued};
 use reader::{ValueReader, pointer_in};
 
-/// Name of the directory with the files.
+/// The name of the subdirectory of a generation that holds the value files.
 const DIR: &str = "values";
-/// The least length of a full file is the size of sled's cache divided by this.
+/// The minimum length of a full value file is the size of sled's cache divided by this number.
 const FILE_CACHE_PART: u64 = 4;
 
 /// A handle to the database.
 pub(crate) struct Database {
     tree: Box<dyn Backend>,
     values: ValueReader,
-    /// `None` in a handle for reading.
+    /// The writer's bookkeeping for the value files. `None` in a handle that `reader` has created.
     files: Option<Files>,
     collector: Collector,
     long_bytes: u64,
 }
 
-/// About how much of a pair's value of this length stays in the tree. Unit: bytes.
+/// Estimates how many bytes the tree stores for a pair's value of `len` bytes. For a long row, that
+/// is the typical size of a pointer.
 pub(crate) fn len_in_tree(len: usize) -> usize {
     if len > INLINE_MAX { INLINE_MAX / 2 } else { len }
 }
@@ -59,8 +62,8 @@ impl Database {
         Ok(Box::new(Self::on(tree, path, cache_bytes, Access::Write)?))
     }
 
-    /// As [`Self::open`], for a database that has just been checked. That check has read all values if one of
-    /// them was suspect.
+    /// Like [`Self::open`], but for a database that has just been verified. Clears the `suspect`
+    /// marker file, because the verification has read all values if that marker was set.
     pub(crate) fn open_checked(
         path: &Path,
         cache_bytes: u64,
@@ -71,7 +74,8 @@ impl Database {
         Ok(Box::new(database))
     }
 
-    /// As [`Self::open`], with the tree in `path` already open. With [`Access::Read`], new values stay in memory.
+    /// Like [`Self::open`], but takes the already open `tree` of the database in `path`. With
+    /// [`Access::Read`], new values are kept in memory only.
     pub(crate) fn on(
         mut tree: Box<dyn Backend>,
         path: &Path,
@@ -100,13 +104,14 @@ impl Database {
         self.long_bytes
     }
 
-    /// Whether reading a value has failed since all of them were last read.
+    /// Returns true if reading a value has failed since the last time that all values were
+    /// verified.
     pub(crate) fn is_suspect(&self) -> bool {
         self.values.is_suspect()
     }
 
-    /// A scan. If there is `compressed`, rows with compressed values stay pointers, and it gets those
-    /// values.
+    /// Implements `scan` and `scan_compressed`. If `compressed` is given, a row with a compressed
+    /// value is returned as a pointer, and the compressed value is appended to `compressed`.
     fn scan_rows(
         &mut self,
         range: Range<Vec<u8>>,
@@ -146,7 +151,7 @@ impl Database {
     }
 }
 
-/// The files of the handle that writes.
+/// Returns the writer's bookkeeping for the value files. Panics if the handle is only for reading.
 fn writable(files: &mut Option<Files>) -> &mut Files {
     files.as_mut().expect("a handle for reading does not write")
 }
@@ -219,10 +224,12 @@ impl Backend for Database {
         let pairs = self.tree.scan(range, limit, usize::MAX, Values::Skip)?;
         let located = pairs.into_iter().map(|(key, stored)| {
             let pointer = self.values.watch(pointer_in(&key, &stored))?;
-            // An address is read from the file, which lacks the new values of a read-only database.
+            // A read-only database returns no addresses. An address is read directly from the file,
+            // and such a database keeps new values only in memory.
             let address =
                 pointer.filter(|_| self.values.access == Access::Write).and_then(|pointer| {
-                    // If its dictionary cannot be read, the read of a row reports that.
+                    // Return no address if the file's dictionary cannot be read. The regular read
+                    // of the row then reports the error.
                     let file =
                         open.get(&pointer.location.file).filter(|it| it.dictionary().is_ok())?;
                     pointer.address(&key, Arc::downgrade(&file.shared))
@@ -250,8 +257,8 @@ impl Backend for Database {
         self.tree.write(writable(&mut self.files).adopt(&rows))
     }
 
-    /// Also checks that the records count exactly the pointers, because they decide when a file is
-    /// removed.
+    /// Calls `each` on every pair. The scan also verifies that each value file's record matches the
+    /// pointers into that file, because the records determine when a file is removed.
     fn scan_all(
         &mut self,
         values: Values,

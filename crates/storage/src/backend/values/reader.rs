@@ -1,4 +1,4 @@
-//! Reads and checks the values that pointers name.
+//! Reads and verifies the values that pointers refer to.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::backend::pointer::{self, Pointer};
 use crate::base::access::Access;
 use crate::base::compressed::CompressedValue;
 
-/// Name of an empty file that asks the next start to check all values.
+/// The name of an empty marker file whose presence makes the next start verify all values.
 const SUSPECT: &str = "suspect";
 
 /// Turns pointers into rows.
@@ -21,7 +21,8 @@ pub(super) struct ValueReader {
     pub(super) access: Access,
 }
 
-/// The pointer in a pair of the tree, if it has one.
+/// Decodes the pointer in a pair of the tree. Returns `None` if the pair is not a pointer, and an
+/// error if the pointer is damaged.
 pub(super) fn pointer_in<'a>(
     key: &[u8],
     stored: &'a [u8],
@@ -50,14 +51,16 @@ impl ValueReader {
         !matches!(self.dir.join(SUSPECT).try_exists(), Ok(false))
     }
 
-    /// Notes that all values were read. If the mark stays, the next start only takes longer.
+    /// Removes the `suspect` marker file after all values have been verified. A failure is ignored,
+    /// because a stale marker only makes the next start slower.
     pub(super) fn clear_suspicion(&self) {
         if self.access == Access::Write && self.is_suspect() {
             let _ = std::fs::remove_file(self.dir.join(SUSPECT));
         }
     }
 
-    /// The row that a pair of the tree points to. `None` if the pair is what the caller wants.
+    /// Resolves a pair of the tree to the complete row that it points to. Returns `None` if the
+    /// pair can be used as it is: it is not a pointer, or `values` allows a pointer to be returned.
     pub(super) fn restore(
         &self,
         open: &BTreeMap<u64, ValueFile>,
@@ -76,7 +79,7 @@ impl ValueReader {
         }
     }
 
-    /// The checked row of a pointer.
+    /// Reads the complete row that `pointer` refers to, and verifies the row's checksum.
     pub(super) fn read(
         &self,
         open: &BTreeMap<u64, ValueFile>,
@@ -92,7 +95,8 @@ impl ValueReader {
         checked.map_err(failure("read a row", &self.dir, location.file))
     }
 
-    /// The checked bytes of a compressed value.
+    /// Reads and verifies the compressed value that `pointer` refers to, and returns the value
+    /// still compressed.
     pub(super) fn read_compressed(
         &self,
         open: &BTreeMap<u64, ValueFile>,
@@ -107,8 +111,9 @@ impl ValueReader {
         Ok(value)
     }
 
-    /// Passes on the result of work on the files. After an error the process ends, and without the mark
-    /// the next start would serve until it meets the same damage.
+    /// Returns `result` unchanged, but first creates the `suspect` marker file if `result` is an
+    /// error. The process ends after such an error, and without the marker the restarted member
+    /// would serve requests until it hit the same damage again.
     pub(super) fn watch<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
         let path = || self.dir.join(SUSPECT);
         if result.is_err()

@@ -40,7 +40,8 @@ fn a_failed_write_ends_the_process() {
 
 #[test]
 fn a_failed_flush_ends_the_process() {
-    // Each entry makes three calls: its rows, the pairs of the checkpoint, the flush.
+    // Each entry causes three database calls: a write of its rows, a write of the checkpoint's
+    // pairs, and the flush.
     dies("a_failed_flush_ends_the_process", || fail_at(5));
 }
 
@@ -57,8 +58,8 @@ fn a_damaged_row_ends_the_process_when_it_is_read() {
     });
 }
 
-/// After a read error in its metadata, sled opens an older state. The member must not take that for
-/// the newest one.
+/// After a read error in its metadata, sled opens an older state. The member must not mistake that
+/// older state for the newest state.
 #[test]
 fn a_state_that_went_back_when_it_was_reopened_ends_the_process() {
     dies("a_state_that_went_back_when_it_was_reopened_ends_the_process", || {
@@ -75,8 +76,8 @@ fn a_state_that_went_back_when_it_was_reopened_ends_the_process() {
         let persister = start(open(&older), older.clone());
         persister.push(delta(1)).expect("open");
         persister.shutdown();
-        // After the next checkpoint, the database that is reopened has the state of the first
-        // entry.
+        // The generation directory is `older`, so the reopening after the next checkpoint finds a
+        // database that has only the first entry.
         let persister = start(open(&temp.path().join("newer")), older);
         for index in 2..100 {
             persister.push(Delta { bytes: 1 << 20, ..delta(index) }).expect("open");

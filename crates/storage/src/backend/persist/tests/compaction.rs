@@ -1,4 +1,4 @@
-//! Removals of compacted rows, also after a power cut in the middle.
+//! Tests the removal of compacted rows, including a power cut in the middle of a compaction.
 
 use super::*;
 
@@ -81,7 +81,7 @@ fn a_compaction_interrupted_by_a_power_cut_is_repeated() {
     };
     let backend = FaultyBackend::default();
     let (log, _publisher) = durable(u64::MAX);
-    // Checkpoints happen during the compaction, but not after each slice.
+    // With this limit, checkpoints happen during the compaction, but not after every slice.
     let persister = start(&backend, config(12_000), log.clone());
     (1..=ENTRIES).for_each(|index| persister.push(delta(index)).expect("open"));
     persister.push(compaction(ENTRIES + 1, 31)).expect("open");
@@ -128,7 +128,8 @@ fn a_compaction_interrupted_by_a_power_cut_is_repeated() {
     }
 }
 
-/// The leaves of removed rows stay in memory until a checkpoint.
+/// The leaves from which rows were removed stay in memory until a checkpoint, so removals must
+/// trigger checkpoints.
 #[test]
 fn removals_from_many_leaves_cause_checkpoints_however_few_revisions_lie_between() {
     let backend = FaultyBackend::default();

@@ -77,7 +77,8 @@ fn delta(index: u64) -> Delta {
 
 type Content = BTreeMap<Vec<u8>, Bytes>;
 
-/// All pairs after the first `entries` entries, without those that complete a checkpoint.
+/// Returns the pairs that the database should hold after the first `entries` entries, apart from
+/// the checkpoint's own pairs.
 fn replay(entries: u64) -> Content {
     let mut content = Content::new();
     for delta in (1..=entries).map(delta) {
@@ -126,7 +127,7 @@ fn a_power_cut_after_any_call_leaves_a_prefix_of_the_log() {
     const ENTRIES: u64 = 60;
     for index in 1..=ENTRIES {
         persister.push(delta(index)).expect("open");
-        // Pauses make batches of different sizes.
+        // Pause now and then, so that the writer forms batches of different sizes.
         if index % 7 == 0 {
             eventually("the queue drains", || persister.shared.queue.lock().deltas.is_empty());
         }
@@ -244,7 +245,7 @@ fn compaction(index: u64, revision: i64) -> Delta {
     Delta { rows: Vec::new(), meta, ..delta(index) }
 }
 
-/// Keys of the rows that the first entries wrote.
+/// Returns the keys of the rows that the first `entries` entries write.
 fn rows_of(entries: u64) -> Vec<(RevisionKey, bool)> {
     let rows = (1..=entries).flat_map(|index| delta(index).rows);
     rows.map(|row| (row.key, row.tombstone)).collect()
@@ -297,7 +298,8 @@ fn a_retired_persister_writes_nothing_but_can_be_read() {
     let persister = start(&backend, config(1), log);
     let applied = persister.durable_watch();
     let finished = persister.finished_compaction();
-    // These two entries remove nothing. A writer that starts late takes both before it is retired.
+    // These two entries remove no pairs. That matters because a writer thread that starts late
+    // takes both entries before it is retired.
     (1..=2).for_each(|index| persister.push(delta(index)).expect("open"));
     let successor = LogId { term: 2, index: 50 };
     persister.retire(successor, 50, 9);
@@ -305,8 +307,8 @@ fn a_retired_persister_writes_nothing_but_can_be_read() {
     assert!(persister.push(delta(3)).is_err() && persister.tables().is_err());
     assert!(persister.defragment(u64::MAX).is_err());
     persister.remove_rows(vec![(RevisionKey { main: 2, sub: 0 }, false)], 2, true);
-    // The writer still waits for the log to write the deltas that it has taken. The other deltas
-    // are dropped.
+    // The writer is still waiting for the log before it writes the deltas that it has already
+    // taken. All other deltas were dropped.
     publisher.publish(10);
     std::thread::sleep(Duration::from_millis(20));
     let rows: Vec<Row> = (1..=2).flat_map(|index| delta(index).rows).collect();
@@ -322,7 +324,8 @@ fn state_dir(path: &std::path::Path) -> StateDir {
     StateDir { path: path.to_owned(), cache_bytes: 1, claimed: Arc::default() }
 }
 
-/// The rewrite was requested while the state was current. Then a received state replaced it.
+/// A rewrite was requested while the state was current, but a received state replaced that state
+/// before the rewrite began.
 #[test]
 fn a_retired_persister_rewrites_nothing() {
     let temp = tempfile::tempdir().expect("a directory");
@@ -346,7 +349,8 @@ fn a_retired_persister_rewrites_nothing() {
     assert!(received.join("file").exists(), "the state in force is there");
 }
 
-/// Someone put an earlier copy of the directory in place while a reader still used the old state.
+/// An operator restored an earlier copy of the directory while a reader was still using the
+/// replaced state.
 #[test]
 fn a_replaced_state_that_is_current_again_is_not_removed() {
     let temp = tempfile::tempdir().expect("a directory");
@@ -387,13 +391,14 @@ fn a_full_disk_does_not_delay_a_snapshot() {
     let (log, _publisher) = durable(u64::MAX);
     let config = PersistConfig { state_dir: Some(state_dir(temp.path())), ..config(1 << 20) };
     let persister = Arc::new(start(&backend, config, log));
-    // This makes the first checkpoint.
+    // `defragment` is called only to force the first checkpoint.
     let _not_rewritten = persister.defragment(u64::MAX);
     (1..=6).for_each(|index| persister.push(delta(index)).expect("open"));
     persister.push(compaction(7, 3)).expect("open");
     persister.remove_rows(rows_of(2), 3, true);
     eventually("the next checkpoint is due", || is_finished(&backend.live()));
-    // These stay in the queue. One adds a lease, the other clears the alarm of entry 6.
+    // These two deltas stay in the queue. Entry 8 adds a lease, and entry 11 clears the alarm that
+    // entry 6 raised.
     [8, 11].into_iter().for_each(|index| persister.push(delta(index)).expect("open"));
     let (answer, wait) = sync_channel(1);
     let requester = persister.clone();

@@ -1,4 +1,4 @@
-//! Checkpoints: when one is made, and what it waits for.
+//! Makes checkpoints: decides when a checkpoint is due, and waits for the disk space that it needs.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -9,19 +9,21 @@ use crate::backend::rewrite::DefragmentError;
 use crate::backend::{disk_space, keys};
 use crate::base::failpoint;
 
-/// Limit for the extra bytes of a cheap checkpoint, which may be made at every interval. A
-/// checkpoint writes whole leaves, however little has changed in them. Unit: bytes.
+/// The write overhead that a checkpoint may have for each checkpoint interval that the writer waits
+/// afterwards. The overhead is what a checkpoint writes beyond the new data, and arises because
+/// whole leaves are written however little has changed in them. Unit: bytes.
 const CHEAP_BYTES: u64 = 1 << 20;
-/// Most intervals between two checkpoints, however expensive they are. Waiting is safe, because the
-/// log has all entries.
+/// The maximum number of checkpoint intervals between two checkpoints, however expensive the
+/// checkpoints are. Delaying a checkpoint is safe, because the log has all entries.
 const INTERVALS_MAX: u32 = 60;
 /// Free space that a checkpoint may need in addition to rows and leaves.
 /// Unit: bytes.
 const ROOM_BYTES: u64 = 2 << 20;
-/// The syncs of a checkpoint are slow if it takes this much longer than its bytes do on a slow disk.
+/// A checkpoint counts as having slow fsyncs if it takes this much longer than writing its bytes at
+/// `SLOW_BYTES_PER_MS` would take.
 const SLOW_SYNCS: Duration = Duration::from_millis(150);
 const SLOW_BYTES_PER_MS: u64 = 20_000;
-/// One step of the collector moves about this much. Unit: bytes.
+/// The approximate number of bytes that one step of garbage collection in the value files moves.
 const STEP_BYTES: u64 = 6 << 20;
 
 impl<D: DurableLog> StateWriter<D> {
@@ -32,8 +34,8 @@ impl<D: DurableLog> StateWriter<D> {
         Ok(())
     }
 
-    /// Makes all earlier writes durable, together with their applied position. Returns false if the
-    /// disk was too full until the persister stopped.
+    /// Makes all earlier writes durable, together with their applied position. Waits while the disk
+    /// is too full, and returns false if the persister is stopped during that wait.
     pub(super) fn checkpoint(&mut self) -> Result<bool, EngineError> {
         if !self.wait_for_room()? {
             return Ok(false);
@@ -50,7 +52,8 @@ impl<D: DurableLog> StateWriter<D> {
         failpoint::hit("beforeCommit");
         let written = self.backend().flush()?;
         failpoint::hit("afterCommit");
-        // The more a checkpoint writes in addition to the new data, the longer the next one waits.
+        // The more a checkpoint writes in addition to the new data, the longer the writer delays
+        // the next checkpoint.
         let extra_bytes = written.saturating_sub(self.dirty_bytes);
         let intervals = u32::try_from(extra_bytes / CHEAP_BYTES).unwrap_or(INTERVALS_MAX);
         let intervals = intervals.clamp(1, INTERVALS_MAX);
@@ -72,7 +75,8 @@ impl<D: DurableLog> StateWriter<D> {
             progress.durable_revision.store(revision, Ordering::Release);
             progress.durable_applied.send_replace(applied);
         });
-        // etcd's alert expects the two syncs of a commit. No write waits for the syncs before them.
+        // Report only the commit time, because the thresholds of etcd's alert assume the two fsyncs
+        // of a commit. No client write waits for the earlier fsyncs of a checkpoint.
         let took = self.backend().commit_time().unwrap_or_else(|| start.elapsed());
         self.record(took);
         Ok(true)
@@ -82,18 +86,21 @@ impl<D: DurableLog> StateWriter<D> {
     pub(super) fn needed_bytes(&self) -> u64 {
         let tree_bytes = self.shared.footprint.lock().tree_bytes;
         let estimate = self.thinned_bytes + self.last_extra_bytes;
-        // At most the whole tree is written again, if its size is known.
+        // A checkpoint rewrites at most the whole tree, so cap the estimate if the tree's size is
+        // known.
         let leaves = if tree_bytes == 0 { estimate } else { estimate.min(tree_bytes) };
         self.delta_bytes + self.moved_bytes + leaves + ROOM_BYTES
     }
 
-    /// Whether a checkpoint would not have to wait for space after one more step of any task.
+    /// Returns true if the disk has enough free space for one more step of any task, and for the
+    /// checkpoint after that step.
     pub(super) fn has_room_for_step(&self) -> bool {
         let needed = self.needed_bytes() + STEP_BYTES;
         self.config.state_dir.as_ref().is_none_or(|dir| disk_space::free_bytes(&dir.path) >= needed)
     }
 
-    /// Measures the files, which have changed.
+    /// Measures the database's files again and updates the shared `Footprint`. Call this after the
+    /// files have changed.
     pub(super) fn measure(&mut self) {
         let dir = self.shared.generation_dir.lock().clone();
         let tally = self.tally;
@@ -129,8 +136,8 @@ impl<D: DurableLog> StateWriter<D> {
             if queue.is_stopping {
                 return Ok(false);
             }
-            // There is no space for a rewrite either. Sending fails if the caller has given up,
-            // which is fine, here and below.
+            // There is no space for a rewrite either, so fail all requests for one. Errors from
+            // `send`, here and below, only mean that the caller has stopped waiting.
             let no_room =
                 || Err(DefragmentError::NoRoom { free_bytes: free, needed_bytes: needed });
             queue.rewrites.drain(..).for_each(|request| drop(request.answer.send(no_room())));
@@ -145,7 +152,8 @@ impl<D: DurableLog> StateWriter<D> {
         }
     }
 
-    /// Updates the announced values, unless another persister has taken over.
+    /// Updates the published progress, unless this persister has been replaced by another
+    /// persister.
     pub(super) fn announce<T>(&self, update: impl FnOnce(&PersistProgress) -> T) {
         let queue = self.shared.queue.lock();
         if !queue.is_retired {

@@ -1,5 +1,5 @@
-//! Changes of the database's files while the member runs: closing and reopening them frees memory,
-//! and a rewrite frees disk space.
+//! Reopens and rewrites the database while the member runs. Closing and reopening the database
+//! frees memory, and rewriting it frees disk space.
 //!
 //! sled never evicts a leaf that was written since the database was opened, so the whole written
 //! history would stay in memory. Therefore the writer closes and reopens the database right after a
@@ -16,27 +16,30 @@ use crate::backend::persist::{DurableLog, Moves};
 use crate::backend::rewrite::{Contents, DefragmentError, Original, open_watched, rewrite};
 use crate::backend::{disk_space, generation};
 
-/// The database is reopened only if written data takes at least the size of its files divided by
-/// this, because opening takes time in proportion to that size.
+/// The database is reopened only once written data in memory reaches the size of the database's
+/// files divided by this number, because opening takes time in proportion to the size of the files.
 const REOPEN_FILES_PART: u64 = 16;
-/// An idle writer reopens the database if written data takes at least the cache size divided by
-/// this ...
+/// An idle writer reopens the database only if written data in memory has reached the cache size
+/// divided by this number. `IDLE_FILES_PART` sets a second condition.
 const IDLE_CACHE_PART: u64 = 2;
-/// ... and at least the size of the files divided by this.
+/// An idle writer reopens the database only if written data in memory has reached the size of the
+/// files divided by this number. `IDLE_CACHE_PART` sets a second condition.
 const IDLE_FILES_PART: u64 = 64;
-/// The most that sled's metadata has about a leaf. Unit: bytes.
+/// An upper bound on the size of one leaf's record in sled's metadata. Unit: bytes.
 const METADATA_BYTES_PER_LEAF: u64 = 64;
 
 impl<D: DurableLog> StateWriter<D> {
-    /// Reopens the database if written data uses too much memory. This happens only right after a
-    /// checkpoint, because closing flushes, and only a checkpoint may flush.
+    /// Reopens the database if written data uses too much memory. Reopening happens only right
+    /// after a checkpoint, because closing the database flushes it, and only a checkpoint may
+    /// flush.
     pub(super) fn reopen_if_due(&mut self) -> Result<(), EngineError> {
         let Some(state_dir) = &self.config.state_dir else { return Ok(()) };
         if self.dirty_since.is_some() || self.unevicted_bytes < state_dir.cache_bytes {
             return Ok(());
         }
         let files_part = self.shared.footprint.lock().files_bytes / REOPEN_FILES_PART;
-        // Reads of the disk wait for the syncs of a reopening, so a slow disk puts it off.
+        // Reads from disk are blocked during the fsyncs of a reopening, so postpone it on a slow
+        // disk until `written_bytes` is reached.
         let due = if self.has_slow_syncs { u64::MAX } else { files_part };
         if self.unevicted_bytes < due.min(self.config.written_bytes) {
             return Ok(());
@@ -54,8 +57,8 @@ impl<D: DurableLog> StateWriter<D> {
     pub(super) fn free_memory(&mut self) -> Result<(), EngineError> {
         let files_bytes = self.shared.footprint.lock().files_bytes;
         if self.unevicted_bytes < files_bytes / IDLE_FILES_PART {
-            // Wait until there is more, because measuring the files again would give the same
-            // answer.
+            // Do not try again until more data has been written, because the same check would give
+            // the same result.
             self.free_memory_from = files_bytes / IDLE_FILES_PART;
             return Ok(());
         }
@@ -102,7 +105,8 @@ impl<D: DurableLog> StateWriter<D> {
         Ok(())
     }
 
-    /// Copies the database into a new generation if that saves space. `shutdown` cuts that short.
+    /// Copies the database into a new generation if that saves space. A shutdown of the persister
+    /// cancels the copy.
     pub(in super::super) fn rewrite(
         &mut self,
         data_bytes: u64,
@@ -120,10 +124,12 @@ impl<D: DurableLog> StateWriter<D> {
             return Ok(Ok(false));
         }
         let Some(state_dir) = state_dir else { return Ok(Ok(false)) };
-        // While a state is received from another member, a rewrite is not worth the work.
+        // The claim is taken while a state is being received from another member. That state will
+        // replace this database, so a rewrite is not worth the work.
         let Some(_claim) = state_dir.claim() else { return Ok(Ok(false)) };
-        // Another state may have replaced this one since the request, and a copy of the old one
-        // must not replace it in turn. From here on, the claim prevents a replacement.
+        // A received state may have replaced this state since the rewrite was requested, and a copy
+        // of the old state must not overwrite the received state. From here on, holding the claim
+        // prevents such a replacement.
         if self.shared.queue.lock().is_retired {
             return Ok(Ok(false));
         }
@@ -157,12 +163,15 @@ impl<D: DurableLog> StateWriter<D> {
     }
 }
 
-/// The copy gets this multiple of the time that writes take.
+/// During a rewrite, the copy gets this many times as much of the writer's time as regular writes
+/// do.
 const COPY_SHARE: u32 = 3;
-/// A longer write has waited for the disk.
+/// The most time that one regular write counts for when the copy's share is computed. A write that
+/// takes longer has been waiting for the disk.
 const WRITE_TIME_MAX: Duration = Duration::from_millis(300);
 
-/// The writer during a rewrite.
+/// Presents the state writer as the source of a rewrite, so that queued deltas are still written
+/// between the steps of the copy.
 struct Serving<'a, D> {
     writer: &'a mut StateWriter<D>,
     next_write: Instant,
@@ -195,7 +204,7 @@ impl<D: DurableLog> Original for Serving<'_, D> {
         }
         if let Some(request) = queue.take_tables_request() {
             drop(queue);
-            // Sending fails if the caller has given up.
+            // An error only means that the caller has stopped waiting.
             let _ = request.answer.send(writer.tables_after(&[])?);
         } else if !queue.deltas.is_empty()
             && queue.gathers_until().is_none()
@@ -204,7 +213,8 @@ impl<D: DurableLog> Original for Serving<'_, D> {
             let deltas = queue.take_deltas();
             drop(queue);
             if !writer.write_entries(deltas)? {
-                // The log is closed. No later delta may be written without these.
+                // The log is closed, so these deltas were not written. Drop all later deltas too,
+                // because they must not be written without the earlier ones.
                 let mut queue = shared.queue.lock();
                 queue.is_stopping = true;
                 queue.deltas.clear();

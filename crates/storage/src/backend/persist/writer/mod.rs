@@ -24,7 +24,8 @@ use crate::backend::values::len_in_tree;
 use crate::base::failpoint;
 use crate::base::types::{Delta, Fatal, HashChain, LogId, MetaChange};
 
-/// Number of rows in a leaf. sled halves a full one, and later rows go only to the last leaf.
+/// The typical number of rows in a leaf. sled splits a full leaf in half, and later rows are added
+/// only to the last leaf.
 const LEAF_ROWS: usize = 64;
 /// Memory that a row uses in a leaf in addition to its value. Unit: bytes.
 const ROW_COST: usize = 64;
@@ -37,7 +38,8 @@ const FULL_PAUSE: Duration = Duration::from_millis(500);
 /// State of the writer thread.
 pub(super) struct StateWriter<D> {
     shared: Arc<PersisterShared>,
-    /// `None` only while a rewrite or a reopening replaces it.
+    /// The handle that writes to the database. `None` only while a rewrite or a reopening replaces
+    /// the handle.
     backend: Option<Box<dyn Backend>>,
     watchdog: Watchdog,
     config: PersistConfig,
@@ -49,40 +51,44 @@ pub(super) struct StateWriter<D> {
     chain: HashChain,
     /// The pairs that completed the last checkpoint; empty before the first.
     checkpoint_pairs: Vec<Pair>,
-    /// Newest scheduled compaction that was written.
+    /// The revision of the newest scheduled compaction that was written to the database.
     scheduled: i64,
     dirty_bytes: u64,
-    /// The most that the next checkpoint writes: for the deltas, for moved values, and for the leaves from which
-    /// rows were removed. Unit: bytes.
+    /// Upper bounds on the bytes that the next checkpoint writes: for the deltas, for values that
+    /// garbage collection has moved, and for the leaves from which a compaction has removed rows.
     delta_bytes: u64,
     moved_bytes: u64,
     thinned_bytes: u64,
-    /// While the database has only some rows of the last entry: the revision and the tally before it.
+    /// The revision and the tally from before the last entry, while only some of that entry's rows
+    /// are in the database. `None` between entries.
     before_entry: Option<(i64, Tally)>,
     /// Time of the oldest write since the last checkpoint.
     dirty_since: Option<Instant>,
     /// Longest time between a write and its checkpoint. Depends on the cost of the last checkpoint.
     interval: Duration,
-    /// What the last checkpoint has written beside the new data.
+    /// The number of bytes that the last checkpoint wrote in addition to the new data.
     last_extra_bytes: u64,
-    /// The last checkpoint took far longer than its size explains.
+    /// True if the last checkpoint took much longer than expected for its size, which indicates
+    /// slow fsyncs.
     has_slow_syncs: bool,
     /// Estimated memory that the database uses for data written since it was opened.
     unevicted_bytes: u64,
     /// An idle writer considers reopening again once `unevicted_bytes` reaches this value.
     free_memory_from: u64,
-    /// When to look for files that are worth freeing; `None` until more rows are removed.
+    /// The time of the next step of garbage collection in the value files. `None` if there is
+    /// nothing to collect until more rows are removed.
     collect_at: Option<Instant>,
-    /// See `Tables::long_bytes`. A rewrite needs room for them.
+    /// The length of the long rows that an older format stores in the tree; see
+    /// `Tables::long_bytes`. A rewrite needs disk space to move these rows into value files.
     long_bytes: u64,
 }
 
-/// The next thing to do.
+/// A unit of work for the writer thread.
 enum Task {
     Deltas(Vec<Delta>),
     Slice(CompactionSlice),
     Collect,
-    /// The writer has been idle for a while.
+    /// Reopen the database to free memory, because the writer has been idle for a while.
     FreeMemory,
     ReadTables(TablesRequest),
     Checkpoint,
@@ -151,14 +157,15 @@ impl<D: DurableLog> StateWriter<D> {
                         return self.finish();
                     }
                     self.checkpoint_if_due()?;
-                    // A busy writer has no other time for it.
+                    // Collect garbage here too, because a writer that always has deltas never gets
+                    // to `Task::Collect`.
                     self.collect()?;
                 }
                 Task::Slice(slice) => self.remove(slice)?,
                 Task::Collect => self.collect()?,
                 Task::ReadTables(request) => {
                     let tables = self.tables_after(&[])?;
-                    // Sending fails if the caller has given up, which is fine.
+                    // An error only means that the caller has stopped waiting.
                     let _ = request.answer.send(tables);
                 }
                 Task::Checkpoint => drop(self.checkpoint()?),
@@ -166,11 +173,12 @@ impl<D: DurableLog> StateWriter<D> {
                     let data_bytes = requests.last().map_or(u64::MAX, |newest| newest.data_bytes);
                     let rewritten = self.rewrite(data_bytes)?;
                     if matches!(rewritten, Ok(false)) && self.shared.queue.lock().is_stopping {
-                        // Without an answer, the callers learn that the store is shut down.
+                        // Drop the requests unanswered, which reports to their callers that the
+                        // store has shut down.
                         continue;
                     }
                     for request in requests {
-                        // Sending fails if the caller has given up, which is fine.
+                        // An error only means that the caller has stopped waiting.
                         let _ = request.answer.send(rewritten.clone());
                     }
                 }
@@ -179,18 +187,20 @@ impl<D: DurableLog> StateWriter<D> {
         }
     }
 
-    /// Waits for the next task. If there are several, they come in this order:
-    /// 1. The end, once a stopping persister has written all deltas.
+    /// Waits for the next task. If several tasks are ready, they have this priority:
+    /// 1. Stopping, once a persister that is shutting down has written all deltas.
     /// 2. A requested rewrite.
-    /// 3. A checkpoint that is due. If the persister is stopping, `finish` makes the last one: on a
-    ///    full disk it would fail again and again here, and the queue would never become empty.
+    /// 3. A checkpoint that is due, unless the persister is stopping. In that case `finish` makes
+    ///    the last checkpoint, because on a full disk the checkpoint would fail repeatedly here,
+    ///    and the queue would never become empty.
     /// 4. A request for the tables, once the deltas before it are written.
-    /// 5. The removal of compacted rows. If newer deltas came first, a busy member would never
-    ///    remove any.
+    /// 5. The removal of compacted rows. If newer deltas had priority, a busy member would never
+    ///    remove any rows.
     /// 6. Deltas.
-    /// 7. Freeing the space of removed values.
+    /// 7. Garbage collection in the value files.
     ///
-    /// A persister that another one has replaced only waits for its end.
+    /// A persister that has been replaced by another persister runs no tasks and only waits to be
+    /// stopped.
     fn next_task(&self) -> Task {
         let mut queue = self.shared.queue.lock();
         loop {
@@ -215,7 +225,8 @@ impl<D: DurableLog> StateWriter<D> {
                 self.shared.changed.notify_all();
                 return Task::Slice(slice);
             }
-            // In a simulation, somebody waits for each delta.
+            // Do not batch in synchronous mode, where the caller waits for each delta to be
+            // written.
             let gathers_until = queue.gathers_until().filter(|_| !self.config.synchronous);
             if gathers_until.is_none() && !queue.deltas.is_empty() {
                 return Task::Deltas(queue.take_deltas());
@@ -246,8 +257,9 @@ impl<D: DurableLog> StateWriter<D> {
         self.backend.as_mut().expect("only a rewrite or a reopening takes the handle").as_mut()
     }
 
-    /// Writes deltas once the log has them. After a part, it also waits for the rest of that entry, so no other
-    /// task sees an entry in part. Returns false if the log or the persister was closed first.
+    /// Writes deltas to the database once their entries are durable in the log. After a partial
+    /// delta, this method also waits for and writes the rest of that entry, so that no other task
+    /// sees a partly written entry. Returns false if the log or the persister was closed first.
     fn write_entries(&mut self, mut deltas: Vec<Delta>) -> Result<bool, EngineError> {
         let mut has_flushed = false;
         loop {
@@ -259,10 +271,12 @@ impl<D: DurableLog> StateWriter<D> {
             self.before_entry = last.is_part.then_some(before);
             self.write(deltas)?;
             if self.before_entry.is_none() {
-                // A rewrite must not copy the pairs of a checkpoint within an entry.
+                // If a checkpoint was made within the entry, replace it with a regular checkpoint
+                // now, because a rewrite must not copy the pairs of a checkpoint within an entry.
                 return if has_flushed { self.checkpoint() } else { Ok(true) };
             }
-            // sled keeps written rows in memory, and a deletion may have one for each key.
+            // Make a checkpoint even within an entry, because sled keeps written rows in memory,
+            // and a range deletion may write a tombstone for every key.
             if self.dirty_bytes >= self.config.checkpoint_bytes && self.has_room_for_step() {
                 has_flushed = true;
                 if !self.checkpoint()? {
@@ -285,7 +299,8 @@ impl<D: DurableLog> StateWriter<D> {
                 let (key, value) = keys::encode_row(row);
                 self.tally.add(&key, &value);
                 puts.push((key, value));
-                // Only a flush makes them durable, so the parts of a huge revision still come together.
+                // Split a huge revision into several writes. The revision is still atomic on disk,
+                // because only a flush makes the writes durable.
                 if puts.len() > 2 * BATCH_ROWS {
                     self.write_puts(std::mem::take(&mut puts))?;
                 }
@@ -346,17 +361,18 @@ impl<D: DurableLog> StateWriter<D> {
         if puts.is_empty() { Ok(()) } else { self.backend().write(puts) }
     }
 
-    /// `in_files` is the part of the bytes that leaves memory with the next checkpoint.
+    /// Accounts for `bytes` of data written since the last checkpoint. `in_files` is the part of
+    /// `bytes` that goes to value files, and therefore leaves memory at the next checkpoint.
     fn add_dirty_bytes(&mut self, bytes: usize, in_files: usize) {
         self.dirty_bytes += bytes as u64;
         self.unevicted_bytes += (bytes - in_files) as u64;
         self.dirty_since.get_or_insert_with(Instant::now);
     }
 
-    /// Returns the contents of all tables and the newest revision, as they are after `queued`: the
-    /// deltas that follow the written ones.
+    /// Returns the contents of all tables and the newest revision, as they would be after applying
+    /// `queued`. `queued` holds the deltas that follow those already written.
     fn tables_after(&mut self, queued: &[Delta]) -> Result<(Tables, i64), EngineError> {
-        // By key; `None` for a removed pair.
+        // The queued changes by key. A value of `None` marks a removed pair.
         let mut changed: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
         for change in queued.iter().flat_map(|delta| &delta.meta) {
             let writes = keys::encode_meta(change);
@@ -384,7 +400,8 @@ impl<D: DurableLog> StateWriter<D> {
             range.start = next;
             changed = later;
         }
-        // The database still has the position and the chain of the last checkpoint.
+        // Override the position and the hash chain, because the database still has those of the
+        // last checkpoint.
         let (applied, chain) =
             queued.last().map_or((self.applied, self.chain), |last| (last.id, last.chain));
         tables.applied = applied;
@@ -394,9 +411,10 @@ impl<D: DurableLog> StateWriter<D> {
 
     /// Removes the rows of one slice.
     ///
-    /// Removing a row loads its whole leaf, which stays in memory until a flush. So these leaves
-    /// count as dirty bytes, and enough of them cause a checkpoint. The end of a compaction is
-    /// written with or after the last removals, and announced when it is durable.
+    /// Removing a row loads its whole leaf, which stays in memory until a flush. The loaded leaves
+    /// therefore count as dirty bytes, and can trigger a checkpoint. The record that a compaction
+    /// has finished is written with or after the last removals, and is published once it is
+    /// durable.
     fn remove(&mut self, slice: CompactionSlice) -> Result<(), EngineError> {
         if !slice.last {
             failpoint::hit("compactBeforeCommitBatch");
@@ -404,12 +422,14 @@ impl<D: DurableLog> StateWriter<D> {
         let mut removed_bytes = 0;
         let mut loaded_bytes = 0;
         let mut counted_until = Bytes::new();
-        // Earlier compactions may have left few rows in each leaf.
+        // Spread the fixed memory of a leaf over the average number of rows per leaf, because
+        // earlier compactions may have left few rows in each leaf.
         let leaves = self.shared.footprint.lock().leaves;
         let row_cost = ROW_COST + (LOADED_LEAF_BYTES * leaves / self.tally.rows.max(1)) as usize;
         for (revision, tombstone) in slice.rows {
             let key = keys::row_key(revision, tombstone);
-            // Neither the number of rows between two revisions nor their sizes are known without a look.
+            // Scan one leaf's worth of rows to estimate the memory that the removal loads. Neither
+            // the number of rows between two revisions nor their sizes are known otherwise.
             if key > counted_until {
                 let range = keys::rows_from(revision);
                 let leaf = self.backend().scan(range, LEAF_ROWS, BATCH_BYTES, Values::Skip)?;
@@ -427,11 +447,13 @@ impl<D: DurableLog> StateWriter<D> {
             let finished = keys::encode_meta(&MetaChange::FinishedCompaction(slice.revision));
             self.write_puts(finished.puts)?;
         }
-        // A snapshot waits for the removal. It must not also wait for the checkpoint below, which
-        // may wait for disk space.
+        // Clear `is_removing` now, because a snapshot may be waiting for the removal. The snapshot
+        // must not also wait for the checkpoint below, which may wait for disk space.
         let mut queue = self.shared.queue.lock();
         queue.is_removing = false;
-        // Earlier, it would move rows that the next slices remove. While rows are held, no slice is the last.
+        // Start garbage collection only after the last slice, because an earlier collection would
+        // move rows that later slices remove. While a guard holds rows, the last slice has to wait
+        // for the guard, so collection starts after every slice.
         if slice.last || !queue.guards.is_empty() {
             self.collect_at = Some(Instant::now());
         }
@@ -456,12 +478,12 @@ impl<D: DurableLog> StateWriter<D> {
         self.collect_at.is_some_and(|at| at <= Instant::now())
     }
 
-    /// Does one step to free the space of removed values.
+    /// Performs one step of garbage collection in the value files, if a step is due.
     fn collect(&mut self) -> Result<(), EngineError> {
         if !self.is_collection_due() {
             return Ok(());
         }
-        // It needs space before it frees any.
+        // Garbage collection needs disk space for the moved values before it frees any space.
         if !self.has_room_for_step() {
             self.collect_at = Some(Instant::now() + FULL_PAUSE);
             return Ok(());
@@ -475,8 +497,9 @@ impl<D: DurableLog> StateWriter<D> {
                 self.shared.moves.lock().add(rows.map(|(at, _)| at));
                 self.moved_bytes += (bytes + keys.len() * len_in_tree(usize::MAX)) as u64;
                 self.add_dirty_bytes(bytes + keys.len() * len_in_tree(usize::MAX), bytes);
-                // A checkpoint writes the moved values before it removes their old files, and the
-                // quota counts both. So each one gets the values of one file only.
+                // Make a checkpoint after each collected file. A checkpoint writes the moved values
+                // before it removes their old file, and the quota counts both copies, so each
+                // checkpoint should hold the values of only one file.
                 if ends_file {
                     self.checkpoint()?;
                 }
@@ -496,7 +519,8 @@ impl<D: DurableLog> StateWriter<D> {
         if is_durable {
             backend.close();
         } else {
-            // Closing would flush rows without the applied position that belongs to them.
+            // Leak the handle, because closing it would flush rows without their matching applied
+            // position.
             std::mem::forget(backend);
         }
         let mut queue = self.shared.queue.lock();
@@ -509,7 +533,8 @@ impl<D: DurableLog> StateWriter<D> {
     }
 }
 
-/// The revision after these deltas. As at a start, a compaction beyond the last row counts: it has raised the revision.
+/// Returns the store revision after these deltas. A compaction beyond the last row raises the
+/// revision, just as it does when the state is loaded at startup.
 fn revision_after(before: i64, deltas: &[Delta]) -> i64 {
     let rows = deltas.iter().filter_map(|delta| delta.rows.last()).map(|row| row.key.main);
     let changes = deltas.iter().flat_map(|delta| &delta.meta);
