@@ -13,15 +13,18 @@ use crate::mvcc::load::{Loader, RowRun};
 use crate::mvcc::store::Store;
 
 impl Store {
-    /// Replaces the whole state by a received one; durable when this returns. Readers, the feed and
-    /// all watch channels stay valid and refer to the new state: its history, leases, alarms and
-    /// members. The caller must empty the log up to the new position afterwards, never before.
-    /// Blocking, for seconds per million keys; reads of keys and leases wait meanwhile.
+    /// Replaces the whole state with a received state, which is durable when this call returns.
+    /// Readers, the feed and all watch channels stay valid, and from then on show the history,
+    /// leases, alarms and members of the new state. The caller must purge the log up to the new
+    /// position after this call, never before it.
+    ///
+    /// The call blocks for seconds per million keys, and reads of keys and leases wait during that
+    /// time.
     ///
     /// # Errors
-    /// The received state is older than what is applied, or an operation on files or threads
-    /// failed. In the latter case either state may be in force. The caller ends the process, and
-    /// the next start finds one of the two states complete.
+    /// The received state is older than the applied state, or a file or thread operation failed.
+    /// After a failed operation, either state may be the current one on disk. The caller must end
+    /// the process, and the next start finds one of the two states complete.
     pub fn install(&mut self, received: ReceivedState) -> Result<(), Fatal> {
         let applied = self.applied();
         let incoming = received.applied();

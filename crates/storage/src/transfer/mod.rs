@@ -3,10 +3,10 @@
 //! them to a new generation of the database beside the live one, and `Store::install` switches to
 //! it. The caller moves the chunks over the network.
 //!
-//! Neither side holds the state in memory. The sender holds one chunk, one batch of rows, and the
-//! tables (leases, members, alarms), which are in memory anyway. The receiver holds one chunk and
-//! what the engine keeps for writes, which is bounded by closing and reopening it. The
-//! installation frees the old index before it loads the new one.
+//! Neither side holds the whole state in memory. The sender holds one chunk, one batch of rows, and
+//! the tables (leases, members, alarms), which are in memory anyway. The receiver holds one chunk
+//! and the pages that sled keeps for written data, which the receiver bounds by closing and
+//! reopening the database. The installation frees the old index before it loads the new index.
 
 mod install;
 mod receive;
@@ -32,7 +32,7 @@ pub enum TransferError {
     BadChunk {
         /// Number of the expected chunk, from 0.
         number: u64,
-        /// What is wrong with it.
+        /// A description of the problem with the chunk.
         reason: String,
     },
     /// The sender uses a newer format.
@@ -43,7 +43,8 @@ pub enum TransferError {
         /// The newest format that this version can read.
         known: u32,
     },
-    /// `finish` was called before the last chunk, or any method after an error.
+    /// `finish` was called before the last chunk had arrived, or a method was called after an
+    /// earlier error.
     #[error("the transfer of the state is not complete")]
     Incomplete,
     /// The free disk space may not suffice for a second state.

@@ -1,6 +1,6 @@
-//! The receiving side: checks each chunk and writes it into a new generation of the database. It
-//! does not touch the live generation or the file that names it. If the new generation is not
-//! installed, it is removed when it is dropped, or at the next start.
+//! The receiving side of a transfer. The receiver verifies each chunk and writes it into a new
+//! generation of the database, without touching the live generation or the `CURRENT` file. A new
+//! generation that is never installed is removed when it is dropped, or else at the next start.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,14 +30,16 @@ use crate::base::types::{HashChain, LogId};
 use crate::mvcc::load::RowRun;
 use crate::mvcc::maintenance::StoreMaintenance;
 
-/// Limits, in pairs and bytes, of what is written and flushed together. Each flush costs several syncs.
+/// The size limits of one batch that is written and flushed together, in pairs and in bytes.
+/// Batches are large because each flush costs several fsyncs.
 const STEP_PAIRS: usize = 32_768;
 const STEP_BYTES: usize = 8 << 20;
-/// Written rows may stay in memory up to this multiple of sled's cache, as far as the memory limit allows.
-/// Freeing them reopens the database, which takes the longer the larger it is.
+/// Written rows may occupy up to this multiple of sled's cache size, if the memory limit allows it.
+/// Freeing that memory requires reopening the database, which gets slower as the database grows.
 const WRITTEN_CACHES: u64 = 8;
 
-/// Opens the database of a draft. Called several times.
+/// A function that opens the database of a `GenerationDraft`. It is called again each time the
+/// database is reopened.
 type OpenDatabase = Box<dyn FnMut() -> Result<Box<dyn Backend>, EngineError> + Send>;
 
 /// A generation that is being filled. Dropping it removes its files.
@@ -45,7 +47,7 @@ pub(crate) struct GenerationDraft {
     pub(crate) state_dir: StateDir,
     pub(crate) dir: PathBuf,
     copy: DatabaseCopy<OpenDatabase>,
-    /// Pairs for the next write.
+    /// The pairs that are buffered for the next write.
     waiting: Vec<Pair>,
     waiting_compressed: CompressedRows,
     waiting_bytes: usize,
@@ -54,8 +56,8 @@ pub(crate) struct GenerationDraft {
 }
 
 impl GenerationDraft {
-    /// `dir` returns its directory. It is called after the claim is taken, because until then the current
-    /// generation can change.
+    /// Creates a draft in the directory that `dir` returns. `dir` is called only after the claim to
+    /// create a generation has been taken, because the current generation can change until then.
     fn new(
         state_dir: &StateDir,
         written_bytes: u64,
@@ -121,13 +123,15 @@ impl GenerationDraft {
     }
 }
 
-/// The engine cannot recover from a full disk.
+/// Fails with `NoSpace` if the disk has too little room for another write, because the database
+/// cannot recover from a write to a full disk.
 fn demand_room(state_dir: &StateDir) -> Result<(), TransferError> {
     let has_room = disk_space::has_room_to_copy(&state_dir.path);
     if has_room { Ok(()) } else { Err(TransferError::NoSpace) }
 }
 
-/// Frees the space of the files below `dir`, also of those that a failed database keeps open.
+/// Truncates all files below `dir`. Unlike removing the files, truncating frees their space even if
+/// a failed database still has them open.
 fn empty_files(dir: &Path) {
     for path in fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
         match fs::File::options().write(true).open(&path) {
@@ -145,36 +149,37 @@ impl Drop for GenerationDraft {
         self.copy.discard();
         empty_files(&self.dir);
         if let Err(error) = fs::remove_dir_all(&self.dir) {
-            // The next start removes it.
+            // A warning is enough, because the next start removes the directory.
             tracing::warn!(path = %self.dir.display(), %error, "cannot remove a part of a state");
         }
     }
 }
 
-/// What was received so far, which determines what may come next.
+/// The stage of a transfer, which determines the kind of chunk that may come next.
 enum ReceiveStage {
     Head,
-    /// Receives tables, until the first row.
+    /// The receiver expects pairs of the tables, until the first row arrives.
     Tables(TransferProgress),
     Rows(TransferProgress),
-    /// The trailer was received and matches.
+    /// The trailer has arrived, and its totals match the received data.
     Complete(TransferProgress),
     Failed,
 }
 
-/// What is known after the first chunk.
+/// The receiver's bookkeeping for a transfer whose first chunk has arrived.
 struct TransferProgress {
     head: Head,
     transfer_id: u64,
-    /// Key of the last pair.
+    /// The key of the last pair received, which is used to check that keys arrive in ascending
+    /// order.
     last: Bytes,
     totals: Totals,
     tally: Tally,
     dictionaries: Vec<Arc<Dictionary>>,
 }
 
-/// Receives the state of another member. All methods block. It must be dropped before the store is
-/// closed.
+/// Receives the state of another member. All methods block. The receiver must be dropped before the
+/// store is closed.
 pub struct StateReceiver {
     draft: GenerationDraft,
     stage: ReceiveStage,
@@ -182,7 +187,8 @@ pub struct StateReceiver {
 }
 
 impl StoreMaintenance {
-    /// Prepares to receive a state into files beside the live ones. Only one at a time. Blocking.
+    /// Prepares to receive a state into a new generation next to the live generation. Only one
+    /// state can be received at a time. This call blocks.
     ///
     /// # Errors
     /// `Busy`, `NoSpace`, or `Storage` if the files cannot be made.
@@ -200,7 +206,7 @@ impl StoreMaintenance {
 }
 
 impl StateReceiver {
-    /// Receives the first generation of an empty state directory.
+    /// Creates a receiver that writes the first generation of an empty state directory.
     pub(crate) fn first_in(
         state_dir: &StateDir,
         written_bytes: u64,
@@ -210,8 +216,8 @@ impl StateReceiver {
         Ok(Self { draft, stage: ReceiveStage::Head, number: 0 })
     }
 
-    /// Processes the next chunk. Blocking: it writes and sometimes flushes. After an error no
-    /// further chunk is accepted.
+    /// Verifies and stores the next chunk. The call blocks, because it writes to the database and
+    /// sometimes flushes it. After an error, no further chunk is accepted.
     ///
     /// # Errors
     /// See `TransferError`.
@@ -316,7 +322,8 @@ impl StateReceiver {
         pairs: Bytes,
     ) -> Result<TransferProgress, TransferError> {
         if progress.totals.rows == 0 {
-            // On disk, the keys of rows sort before those of tables.
+            // Restart the order check, because the keys of rows sort before the keys of the tables
+            // that were just received.
             progress.last = Bytes::new();
         }
         progress.totals.add(&pairs);
@@ -326,7 +333,8 @@ impl StateReceiver {
                 decode_compressed(key, value, &progress.dictionaries)
                     .ok_or("it has a compressed row that cannot be decoded")
             };
-            // The sender has checked a compressed value, and so has the checksum of its chunk.
+            // A compressed value is not decompressed here. The sender has verified the value, and
+            // the chunk's checksum has protected it in transit.
             let compressed = pointer::is_pointer(value).then(decode).transpose()?;
             let stored = compressed.as_ref().map_or(value, |row| &row.pointer);
             progress.tally.add(key, stored);
@@ -345,7 +353,8 @@ impl StateReceiver {
         Ok(progress)
     }
 
-    /// Checks and writes all pairs of a chunk. `check` returns the row that a pair has in compressed form.
+    /// Verifies and writes all pairs of a chunk. `check` verifies one pair, and returns the decoded
+    /// row if the pair holds a compressed row.
     fn each_pair(
         &mut self,
         mut rest: Bytes,
@@ -366,13 +375,13 @@ impl StateReceiver {
             }
             progress.last = key;
         }
-        // Copied, because it is a slice of the whole chunk.
+        // Copy the key, because a slice would keep the whole chunk in memory.
         progress.last = Bytes::copy_from_slice(&progress.last);
         Ok(())
     }
 
-    /// Makes the received state durable, reads its tree back from disk and checks that again.
-    /// Blocking, for seconds per million keys.
+    /// Makes the received state durable, then reads its tree back from disk and verifies it again.
+    /// The call blocks for seconds per million keys.
     ///
     /// # Errors
     /// `Incomplete` if the last chunk was not received, `BadChunk` if the chunks are valid but do
@@ -381,12 +390,12 @@ impl StateReceiver {
         self.finish_with_progress(|_| ())
     }
 
-    /// As [`StateReceiver::finish`]. `read` is called with the size of the rows that were read back
-    /// since its last call, about 1 MiB. It may wait a little to leave resources for other work on
-    /// this machine.
+    /// Like [`StateReceiver::finish`], but reports progress. `read` is called with the size of the
+    /// rows that were read back since its previous call, about 1 MiB. `read` may sleep briefly to
+    /// leave resources for other work on this machine.
     ///
     /// # Errors
-    /// As [`StateReceiver::finish`].
+    /// Returns the same errors as [`StateReceiver::finish`].
     pub fn finish_with_progress(
         mut self,
         read: impl FnMut(u64),
@@ -397,12 +406,13 @@ impl StateReceiver {
         self.complete(applied, chain, progress.tally, revision, read)
     }
 
-    /// Adds a pair that the caller has checked, instead of a chunk.
+    /// Adds a single pair that does not come from a chunk. The caller must have verified the pair.
     pub(crate) fn put(&mut self, pair: Pair) -> Result<(), TransferError> {
         self.draft.put(pair)
     }
 
-    /// Ends the pairs with a checkpoint, makes them durable and reads them back.
+    /// Writes the final checkpoint, makes the new generation durable, and verifies the generation
+    /// by reading it back.
     pub(crate) fn complete(
         mut self,
         applied: LogId,
@@ -443,7 +453,8 @@ impl StateReceiver {
     }
 }
 
-/// A state that is completely on disk and checked, ready to be installed. Dropping it removes it.
+/// A received state that is durable, verified and ready to be installed. Dropping this value
+/// removes the state's files.
 pub struct ReceivedState {
     draft: GenerationDraft,
     applied: LogId,
@@ -473,8 +484,8 @@ impl ReceivedState {
         self.membership.clone()
     }
 
-    /// From now on the files stay, because they may become the live ones. No other generation can be created
-    /// while the result exists.
+    /// Prevents the state's files from being removed on drop, because they may become the live
+    /// generation. No other generation can be created while the returned draft exists.
     pub(crate) fn keep(mut self) -> GenerationDraft {
         self.draft.is_kept = true;
         self.draft

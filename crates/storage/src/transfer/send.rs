@@ -1,5 +1,5 @@
-//! The sending side: reads a consistent view of the state in chunks. The rows stay on disk until
-//! the transfer is dropped.
+//! The sending side of a transfer, which reads a consistent view of the state in chunks.
+//! Compactions do not remove the view's rows from disk until the sender is dropped.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -17,22 +17,24 @@ use crate::base::types::{Fatal, LogId, RevisionKey};
 use crate::mvcc::reader::Reader;
 use crate::mvcc::view::{StateView, ViewRows, next_revision_key};
 
-/// A chunk ends after rows of this size, however well they compress, so that the receiver waits only
-/// briefly. Unit: bytes.
+/// The most uncompressed row data that is read for one chunk, however well the rows compress. The
+/// limit keeps the receiver from waiting long for a chunk. Unit: bytes.
 const READ_BYTES_MAX: usize = 16 << 20;
 
-/// A consistent view of the whole state for another member. Until it is dropped, compactions cannot
-/// remove its rows.
+/// Produces the chunks of a consistent view of the whole state, for another member. Compactions
+/// cannot remove the view's rows until the sender is dropped.
 pub struct StateSender {
     head: Head,
     membership: Option<(LogId, Bytes)>,
     rows: ViewRows,
     /// Pairs for the next chunks: first the tables, then at most one batch of rows.
     waiting: VecDeque<Pair>,
-    /// Revision key at which the next read starts; `None` = all rows were read.
+    /// The revision key at which the next read of rows starts, or `None` after all rows have been
+    /// read.
     next_row: Option<RevisionKey>,
     is_in_tables: bool,
-    /// The numbers of the dictionaries so far, and the ones that must be sent before the next pairs.
+    /// `dictionaries` maps each compression dictionary used so far to its number in this transfer.
+    /// `new_dictionaries` holds the dictionaries that must be sent before any further pairs.
     dictionaries: HashMap<DictionaryId, u32>,
     new_dictionaries: VecDeque<Bytes>,
     totals: Totals,
@@ -43,8 +45,8 @@ pub struct StateSender {
 }
 
 impl Reader {
-    /// Starts a transfer of everything applied so far. Blocking: it waits until all of that is
-    /// written to the database, but not for a checkpoint.
+    /// Starts a transfer of everything applied so far. The call blocks until all applied entries
+    /// are written to the database, but does not wait for a checkpoint.
     ///
     /// # Errors
     /// The store was shut down.
@@ -52,10 +54,11 @@ impl Reader {
         self.transfer_to(TRANSFER_VERSION)
     }
 
-    /// As [`Reader::transfer`], for a member with this [`TRANSFER_VERSION`]; 0 if that is not known.
+    /// Like [`Reader::transfer`], but for a receiver whose [`TRANSFER_VERSION`] is `version`. Pass
+    /// 0 if the receiver's version is unknown.
     ///
     /// # Errors
-    /// As `transfer`.
+    /// Returns the same errors as `transfer`.
     pub fn transfer_to(&self, version: u32) -> Result<StateSender, Fatal> {
         let mut id = [0; 8];
         getrandom::fill(&mut id).map_err(|error| Fatal(format!("no random name: {error}")))?;
@@ -99,12 +102,12 @@ impl StateSender {
         self.membership.clone()
     }
 
-    /// The next chunk: at most 1 MiB, unless a single row is larger. `None` = there are no more.
-    /// Blocking.
+    /// Returns the next chunk, or `None` after the last chunk. A chunk has at most 1 MiB, unless a
+    /// single row is larger. This call blocks.
     ///
     /// # Errors
-    /// The store was shut down; this fails only the transfer. If the disk fails, the thread that
-    /// reads it ends the process.
+    /// The store was shut down, which fails only this transfer. A disk failure is not returned as
+    /// an error, because the thread that encounters it ends the process.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>, Fatal> {
         if self.is_closed {
             return Ok(None);
@@ -126,8 +129,8 @@ impl StateSender {
         Ok(Some(chunk.encode()))
     }
 
-    /// Takes as many pairs as fit into one chunk. Tables and rows are never in the same chunk.
-    /// `None` at the end, and while dictionaries must be sent first.
+    /// Returns as many pairs as fit into one chunk. Tables and rows never share a chunk. Returns
+    /// `None` when all pairs have been sent, and also while a new dictionary must be sent first.
     fn next_pairs(&mut self) -> Result<Option<Bytes>, Fatal> {
         let mut builder = ChunkBuilder::new();
         let mut read = 0;
@@ -143,7 +146,8 @@ impl StateSender {
                 }
                 self.waiting.pop_front();
             }
-            // No tables are left. They get a chunk of their own, before the rows.
+            // All tables have been added. End the chunk here, because tables and rows never share a
+            // chunk.
             if self.is_in_tables {
                 self.is_in_tables = false;
                 if let Some(tables) = builder.take() {
@@ -170,7 +174,8 @@ impl StateSender {
         Ok(builder.take())
     }
 
-    /// The value of its pair. That is the whole row if it needs one dictionary too many.
+    /// Encodes a compressed row as the value of a transferred pair. If the row's dictionary would
+    /// exceed the limit of dictionaries per transfer, the row is sent uncompressed instead.
     fn encode_compressed(&mut self, key: &[u8], row: &CompressedRow) -> Result<Vec<u8>, Fatal> {
         let dictionary = &row.value.dictionary;
         let count = self.dictionaries.len();

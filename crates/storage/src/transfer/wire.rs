@@ -15,20 +15,22 @@ use crate::base::types::{HashChain, LogId};
 
 /// The newest version of the pairs in a transfer that this store sends and receives.
 pub const TRANSFER_VERSION: u32 = 4;
-/// The last version without compressed values, which every member receives.
+/// The last transfer version without compressed values. Every member can receive this version.
 pub(super) const PLAIN_VERSION: u32 = 3;
-/// Most dictionaries in a transfer. The receiver keeps them in memory.
+/// The maximum number of dictionaries in one transfer. The number is limited because the receiver
+/// keeps all dictionaries in memory.
 pub(super) const DICTIONARIES_MAX: usize = 256;
 
 /// First bytes of each chunk.
 const MAGIC: &[u8] = b"KLST";
 /// Version of the format that this module defines.
 const VERSION: u8 = 1;
-/// Length of magic, version, kind, two zero bytes, transfer id and number.
+/// The length of a chunk header: magic, version, kind, two zero bytes, transfer id and chunk
+/// number.
 const HEADER_LEN: usize = 24;
-/// The checksum at the end.
+/// The length of the checksum at the end of a chunk.
 const CRC_LEN: usize = 4;
-/// Length of the lengths of key and value before each pair.
+/// The length of the header before each pair, which holds the key's length and the value's length.
 const PAIR_HEADER_LEN: usize = 8;
 /// Largest size of a chunk, unless a single pair is larger. Unit: bytes.
 const CHUNK_MAX: usize = 1 << 20;
@@ -56,7 +58,8 @@ pub(super) enum ChunkContent {
     /// Pairs of the database, to be decoded with `next_pair`: first all tables, then all rows, both
     /// in key order.
     Pairs(Bytes),
-    /// A dictionary for later rows. The first one has the number 0.
+    /// A compression dictionary that later rows refer to. Dictionaries are numbered from 0 in the
+    /// order in which they are sent.
     Dictionary(Bytes),
     /// The last chunk.
     Trailer(Trailer),
@@ -85,7 +88,7 @@ pub(super) struct Trailer {
     pub(super) digest: u64,
 }
 
-/// Computes the totals.
+/// Accumulates the counts and the digest that make up the `Trailer`.
 #[derive(Clone, Debug)]
 pub(super) struct Totals {
     pub(super) tables: u64,
@@ -156,13 +159,15 @@ pub(super) fn next_pair(rest: &mut Bytes) -> Result<Option<(Bytes, Bytes)>, &'st
     Ok(Some((rest.split_to(key_len), rest.split_to(value_len))))
 }
 
-/// What the pair of a compressed row has in place of the row.
+/// Encodes a compressed row as the value of a transferred pair: the pointer, the compressed bytes,
+/// their length, and the number of the dictionary.
 pub(super) fn encode_compressed(row: &CompressedRow, dictionary: u32) -> Vec<u8> {
     let len = u32::try_from(row.value.bytes.len()).expect("it is shorter than the value");
     [&row.pointer, &*row.value.bytes, &len.to_be_bytes(), &dictionary.to_be_bytes()].concat()
 }
 
-/// Checks everything but the compressed bytes after their header.
+/// Decodes the result of `encode_compressed`, or returns `None` if it is invalid. Everything is
+/// validated except the compressed data that follows the zstd frame header.
 pub(super) fn decode_compressed(
     key: &[u8],
     pair: &Bytes,
@@ -277,7 +282,8 @@ pub(crate) fn fuzz(data: &[u8]) {
         if let ChunkContent::Pairs(mut rest) = decoded.content {
             while let Ok(Some((key, value))) = next_pair(&mut rest) {
                 fuzz_compressed(&key, &value);
-                // The two parts as a pointer with a correct checksum, and as the compressed bytes.
+                // Also try the key as a pointer with a correct checksum, and the value as the
+                // compressed bytes of that pointer's row.
                 let pointer = pointer::with_valid_checksum(b"k", &key);
                 let len = value.len() as u32;
                 fuzz_compressed(b"k", &[&pointer, &*value, &len.to_be_bytes(), &[0; 4]].concat());
