@@ -1,8 +1,10 @@
-//! Builds a state from rows and tables that come from outside the log. [`StateBuilder`] fills a new data directory,
-//! which is not used until its owner gives it its final name. [`RowReceiver`] replaces the state of a running member.
+//! Builds a state from rows and tables that do not come from the raft log. [`StateBuilder`] fills a
+//! new data directory, which stays unused until the caller renames it to its final name.
+//! [`RowReceiver`] replaces the state of a running member.
 //!
-//! Each write of a builder is a checkpoint of the rows so far. So the builder after an interrupted one reads back
-//! what is there, and goes on behind the last row of it.
+//! Every write of a `StateBuilder` includes a checkpoint of the rows added so far. An interrupted
+//! build can therefore be resumed: the next builder reads the existing rows back and continues
+//! after the last of them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,8 +25,9 @@ use crate::mvcc::maintenance::StoreMaintenance;
 use crate::mvcc::marker;
 use crate::transfer::{ReceivedState, StateReceiver, TransferError};
 
-/// Limits, in pairs and bytes, of what is written and flushed together. Each flush takes several syncs, so
-/// between the limits a step has this part of the rows so far.
+/// The size limits of one batch that is written and flushed together, in pairs and in bytes. Each
+/// flush costs several fsyncs, so batches grow with the import: within the limits, a batch holds
+/// the number of rows added so far divided by `STEP_PART`.
 const STEP_PAIRS: u64 = 4096;
 const STEP_PAIRS_MAX: u64 = 65_536;
 const STEP_PART: u64 = 4;
@@ -39,15 +42,15 @@ pub enum BuildError {
     /// The files of the target cannot be written.
     #[error("cannot write the state in {}: {reason}", path.display())]
     Write {
-        /// The directory.
+        /// The directory that could not be written.
         path: PathBuf,
-        /// Why.
+        /// The text of the underlying error.
         reason: String,
     },
     /// The free disk space of the target may not suffice for the state.
     #[error("the disk that holds {} is too full", path.display())]
     NoSpace {
-        /// The directory.
+        /// The directory that was being written.
         path: PathBuf,
     },
 }
@@ -59,13 +62,13 @@ pub struct Imported {
     pub rows: u64,
     /// Size of the rows. Unit: bytes.
     pub bytes: u64,
-    /// Estimated size of all rows of the source; 0 = not known yet. Unit: bytes.
+    /// The estimated size of all rows in the source, or 0 if there is no estimate yet. Unit: bytes.
     pub total_bytes: u64,
-    /// How many of the rows were already there, from an import that was interrupted.
+    /// The number of rows that an earlier, interrupted import had already written.
     pub kept_rows: u64,
     /// The store revision.
     pub revision: i64,
-    /// The compaction revision; -1 = never compacted.
+    /// The revision of the last compaction, or -1 if the store was never compacted.
     pub compacted: i64,
     /// Number of leases.
     pub leases: usize,
@@ -73,7 +76,8 @@ pub struct Imported {
     pub users: usize,
 }
 
-/// Whether a store could have made this row. Only such rows may be added.
+/// Returns true if the row is well-formed and its revisions and version are consistent, so that a
+/// store could have written it. Only rows that pass this check may be imported.
 #[must_use]
 pub fn is_possible(row: &Row) -> bool {
     row::parse(&row.kv).is_some_and(|parsed| {
@@ -91,7 +95,7 @@ fn failed(path: &Path, cause: &dyn std::fmt::Display) -> BuildError {
     BuildError::Write { path: path.to_owned(), reason: cause.to_string() }
 }
 
-/// The rows that an interrupted import has left: the first ones of the source.
+/// The rows that an interrupted import has already written. They are a prefix of the source's rows.
 #[derive(Clone, Copy, Default)]
 struct KeptRows {
     tally: Tally,
@@ -99,7 +103,8 @@ struct KeptRows {
 }
 
 impl KeptRows {
-    /// Reads and checks an unfinished state. If it is damaged, removes it, and the import starts over.
+    /// Reads and verifies the state that an interrupted import left in `dir`. A damaged state is
+    /// removed, so that the import starts from the beginning.
     fn read(
         dir: &Path,
         cache_bytes: u64,
@@ -134,8 +139,8 @@ impl KeptRows {
 
 type Opener = Box<dyn FnMut() -> Result<Box<dyn Backend>, EngineError>>;
 
-/// The state of a new data directory while it is filled. Each method blocks. After an error, the state must not
-/// be used.
+/// Fills the state of a new data directory. All methods block. After any error, the partly built
+/// state must not be used.
 pub struct StateBuilder<'a> {
     state_dir: StateDir,
     dir: PathBuf,
@@ -146,13 +151,14 @@ pub struct StateBuilder<'a> {
     waiting_bytes: usize,
     tally: Tally,
     progress: &'a mut dyn FnMut(Imported),
-    /// Rows and bytes so far, and the revision of the last row.
+    /// The progress so far: the number of rows and bytes added, and the revision of the last row.
     pub done: Imported,
 }
 
 impl<'a> StateBuilder<'a> {
-    /// Begins a state that includes the log up to `applied`, or goes on with one that an interrupted attempt with
-    /// the same rows has left. Calls `progress` regularly.
+    /// Starts to build a state whose last applied log entry is `applied`. If an interrupted attempt
+    /// with the same rows left a partial state, the builder resumes that attempt. The builder calls
+    /// `progress` regularly.
     ///
     /// # Errors
     /// The directory cannot be used.
@@ -186,10 +192,12 @@ impl<'a> StateBuilder<'a> {
         })
     }
 
-    /// Adds the next row. `passed` is the share of the source that has been read.
+    /// Adds the next row. `passed` is the fraction of the source that has been read so far, from 0
+    /// to 1.
     ///
     /// # Errors
-    /// The row cannot be written, or an earlier attempt had other rows.
+    /// The row cannot be written, or the rows left by an interrupted attempt differ from the rows
+    /// added so far.
     pub fn add(&mut self, row: &Row, passed: f64) -> Result<(), BuildError> {
         let (key, value) = keys::encode_row(row);
         self.tally.add(&key, &value);
@@ -215,7 +223,7 @@ impl<'a> StateBuilder<'a> {
     /// Adds the tables and the [marker](crate::Reader::etcd_marker). The state is on disk when this returns.
     ///
     /// # Errors
-    /// As [`Self::add`].
+    /// Returns the same errors as [`Self::add`].
     pub fn finish(mut self, tables: &Tables, marker: i64) -> Result<Imported, BuildError> {
         if self.tally.rows < self.kept.tally.rows {
             return Err(self.kept.misfit(&self.dir));
@@ -233,7 +241,8 @@ impl<'a> StateBuilder<'a> {
         Ok(done)
     }
 
-    /// Adds a pair. Returns whether this caused a write.
+    /// Buffers a pair, and flushes the buffer if it is full. Returns true if the buffer was
+    /// flushed.
     fn put(&mut self, pair: Pair) -> Result<bool, BuildError> {
         self.waiting_bytes += pair.0.len() + pair.1.len();
         self.waiting.push(pair);
@@ -245,9 +254,10 @@ impl<'a> StateBuilder<'a> {
         Ok(is_full)
     }
 
-    /// Writes what is waiting, with a checkpoint of all rows so far.
+    /// Writes the buffered pairs together with a checkpoint that covers all rows added so far.
     fn flush(&mut self) -> Result<(), BuildError> {
-        // The engine cannot recover from a full disk.
+        // Check for free space first, because the database cannot recover from a write to a full
+        // disk.
         if disk_space::is_low(&self.dir) {
             return Err(BuildError::NoSpace { path: self.dir.clone() });
         }
@@ -259,7 +269,8 @@ impl<'a> StateBuilder<'a> {
     }
 }
 
-/// A state that arrives row by row, for a running member. Each method blocks.
+/// Builds a replacement state for a running member from rows that are added one at a time. All
+/// methods block.
 pub struct RowReceiver {
     store: StoreMaintenance,
     receiver: StateReceiver,
@@ -267,10 +278,10 @@ pub struct RowReceiver {
 }
 
 impl RowReceiver {
-    /// Begins a state beside that of a store.
+    /// Starts to build a new state next to the current state of `store`.
     ///
     /// # Errors
-    /// As [`StoreMaintenance::receive`].
+    /// Returns the same errors as [`StoreMaintenance::receive`].
     pub fn begin(store: StoreMaintenance) -> Result<Self, TransferError> {
         Ok(Self { receiver: store.receive()?, store, tally: Tally::default() })
     }
@@ -278,7 +289,7 @@ impl RowReceiver {
     /// Adds the next row.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The row cannot be written.
     pub fn add(&mut self, row: &Row) -> Result<(), TransferError> {
         let pair = keys::encode_row(row);
         self.tally.add(&pair.0, &pair.1);

@@ -1,5 +1,7 @@
-//! What the crate for etcd's files needs beyond the API of a store: a view of the whole state, a way to build one,
-//! the encodings and costs of rows, and the rules and operations of a data directory. No other crate uses this.
+//! Internals exported for the crate that reads and writes etcd's files. That crate needs more than
+//! the API of a store: a view of the whole state, a way to build a state, the encodings and memory
+//! costs of rows, and the rules and file operations of a data directory. No other crate uses this
+//! module.
 
 use std::path::Path;
 
@@ -34,7 +36,8 @@ use crate::mvcc::reader::Reader;
 pub use crate::mvcc::view::{StateView, ViewRows, next_revision_key};
 
 impl Reader {
-    /// Everything applied so far, without the rows that an unfinished compaction has yet to remove. Blocking.
+    /// Returns a view of everything applied so far. The view omits the rows that an unfinished
+    /// compaction has yet to remove. This call blocks.
     ///
     /// # Errors
     /// The store was shut down, or cannot be read.
@@ -42,20 +45,22 @@ impl Reader {
         StateView::for_etcd(&self.state)
     }
 
-    /// As [`Self::view`], with the empty row at [`Self::etcd_marker`].
+    /// Like [`Self::view`], but the view also contains etcd's row without a key, at the revision
+    /// that [`Self::etcd_marker`] returns.
     ///
     /// # Errors
-    /// As there.
+    /// Returns the same errors as [`Self::view`].
     pub fn view_with_marker(&self) -> Result<StateView, Fatal> {
         let mut view = self.view()?;
         view.rows.marker = marker::load(self.state_dir())?;
         Ok(view)
     }
 
-    /// The tables of [`Self::view`].
+    /// Returns only the tables (leases, members, users and so on) of the view that [`Self::view`]
+    /// returns.
     ///
     /// # Errors
-    /// As there.
+    /// Returns the same errors as [`Self::view`].
     pub fn tables(&self) -> Result<Tables, Fatal> {
         Ok(StateView::of(&self.state)?.tables)
     }
@@ -65,7 +70,8 @@ impl Reader {
         &self.state.storage.state_dir.path
     }
 
-    /// Checks a command against the present users and roles, as its application would.
+    /// Checks the client's permissions for a command against the current users and roles. Applying
+    /// the command performs the same checks.
     ///
     /// # Errors
     /// The client lacks a permission.
@@ -74,12 +80,14 @@ impl Reader {
         check_keys(&self.state, client, op)
     }
 
-    /// Whether an etcd might keep a wider permission beside the one that this request grants.
+    /// Returns true if this request narrows a permission of a role, but etcd might keep the wider
+    /// permission when it applies the same request.
     pub fn etcd_may_not_narrow(&self, request: &AuthRoleGrantPermissionRequest) -> bool {
         self.state.auth.read().etcd_may_not_narrow(request)
     }
 
-    /// The index of the last entry that has ended the rollback windows; 0 = none.
+    /// Returns the index of the most recent log entry that ended the rollback windows (the periods
+    /// in which a member can return to etcd), or 0 if there is no such entry.
     pub fn rollback_windows_ended_at(&self) -> u64 {
         let row = self.storage_uuid(WINDOW_END_MARK);
         row.and_then(|row| row[..].try_into().ok()).map_or(0, u64::from_be_bytes)

@@ -3,16 +3,16 @@
 //! maintains the files. This crate opens no socket, makes no decision by the clock and does not depend
 //! on the consensus library.
 //!
-//! Modules, lowest first. Each imports only those above it:
-//! - `base`: what everything else uses: types, options, errors.
+//! The modules are listed from the lowest layer up. A module imports only modules listed before it:
+//! - `base`: the types, options and errors that all other modules use.
 //! - `wal`: the raft log.
 //! - `backend`: the state on disk: data directory, database, checkpoints, recovery.
 //! - `mvcc`: the state in memory: keys, leases and users, with the writer and the readers.
 //! - `open`: opens the state of a member.
 //! - `transfer`: sends the whole state to another member, and receives it.
 //! - `build`: builds a state from rows that come from outside the log.
-//! - `hooks`: what the crate for etcd's files needs beyond the API of a store.
-//! - `repair`: replaces a damaged state by that of another member.
+//! - `hooks`: internals exported for the crate that reads and writes etcd's files.
+//! - `repair`: replaces a damaged state with a copy of another member's state.
 //! - `offline`: the state of a stopped member, for tools.
 
 mod backend;
@@ -68,7 +68,7 @@ pub use mvcc::usage::{Figures, Usage, kind_and_group};
 pub use open::{Depth, FoundState, SoundState, StateSummary, open};
 pub use transfer::{ReceivedState, StateReceiver, StateSender, TRANSFER_VERSION, TransferError};
 
-/// The raft log. Other crates know the module `wal` by this name.
+/// The raft log. This module re-exports the private module `wal` for other crates.
 pub mod log {
     pub use crate::wal::*;
 }

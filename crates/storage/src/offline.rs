@@ -1,7 +1,7 @@
 //! Access to the state of a stopped member, for tools.
 //!
-//! `open_stopped` opens the state as a start does, but without the log. If the directory was locked for
-//! reading, no file changes.
+//! `open_stopped` opens the state in the same way as a starting member, but without the raft log.
+//! If the directory was locked for reading, no file is modified.
 
 use std::path::Path;
 
@@ -15,24 +15,27 @@ use crate::mvcc::store::Store;
 use crate::open::{Depth, FoundState, Use};
 use crate::wal::{DurableIndex, DurableIndexPublisher};
 
-/// Memory for keys and values. Tools read the values from disk, so they need little. Unit: bytes.
+/// The memory limit for keys and values in a tool. Tools read values from disk, so a low limit is
+/// enough. Unit: bytes.
 pub const KEYS_BYTES: i64 = 256 << 20;
 
 /// The state of a stopped member. Dropping it closes the files.
 pub struct StoppedMember {
     /// Serves all reads.
     pub reader: Reader,
-    /// Shut down before `data_dir` releases the lock.
+    /// The store, which is shut down before `data_dir` releases the directory lock.
     store: Option<Store>,
     /// The locked data directory.
     pub data_dir: DataDir,
-    /// Reports the whole log as durable, because the state is opened without it.
+    /// Keeps the durable index open at its maximum, so that every entry counts as durable. The
+    /// state is opened without a raft log that could report the real index.
     _log: DurableIndexPublisher,
 }
 
 impl StoppedMember {
-    /// Bumps the revision and marks all earlier ones as compacted, in the place of the log entry `id`.
-    /// No other member may get that entry from the log.
+    /// Raises the store revision to `revision` and marks all earlier revisions as compacted. The
+    /// change is recorded as if it were the log entry `id`, so no other member may receive that
+    /// entry through the log.
     ///
     /// # Errors
     /// The revision is too high, or the state cannot be written.
@@ -59,11 +62,12 @@ impl Drop for StoppedMember {
     }
 }
 
-/// Opens the state of a stopped member at its last checkpoint. An unfinished compaction continues.
-/// Blocks.
+/// Opens the state of a stopped member at its last checkpoint, and resumes any unfinished
+/// compaction. This call blocks.
 ///
 /// # Errors
-/// The state is missing, damaged or newer than this version of Kelson. Such a state stays in place.
+/// The state is missing, is damaged, or was written by a newer version of Kelson. The state is not
+/// moved or removed in these cases.
 pub fn open_stopped(dir: DataDir) -> Result<StoppedMember, OpenError> {
     let data_dir = dir.member_dir().parent().unwrap_or(Path::new("."));
     let options = Options { keys_bytes: KEYS_BYTES, ..Options::new(data_dir) };

@@ -1,5 +1,6 @@
-//! Opens the state of a member in two steps: reading it changes nothing, and starting on it does. The
-//! caller must have locked the data directory.
+//! Opens the state of a member in two steps. The first step reads and verifies the state without
+//! modifying any file. The second step starts a store on the state and may modify files. The caller
+//! must have locked the data directory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,11 +23,13 @@ use crate::mvcc::state::StorageConfig;
 use crate::mvcc::store::{self, Store};
 use crate::wal::DurableIndex;
 
-/// A checkpoint has to fit into the reserve of a small volume, so it takes at most this part of one.
+/// The amount of data in one checkpoint is limited to the size of the volume divided by this
+/// number, because a checkpoint must fit into the free-space reserve of a small volume.
 const VOLUME_PART: u64 = 32;
 
-/// Opens the state in `options.data_dir`, or creates an empty one if there is none. This is for a store
-/// by itself: only with the log can a member tell a new state from a lost one.
+/// Opens the state in `options.data_dir`, or creates an empty state if there is none. This function
+/// is meant for a standalone store. A cluster member must not use it, because a member needs its
+/// raft log to distinguish a new state from a lost state.
 ///
 /// # Errors
 /// See `OpenError`. The directory is unchanged.
@@ -39,31 +42,35 @@ pub fn open(options: &Options, durable: DurableIndex) -> Result<(Store, Reader),
     }
 }
 
-/// How much of a state is checked before it counts as sound.
+/// Selects how much of a state is verified before the state is accepted as undamaged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Depth {
-    /// The values of a large state follow in the background. Damage in them ends the process, and the
-    /// next reading finds it.
+    /// Verifies the keys at once, but leaves the values of a large state to a background check. A
+    /// damaged value then ends the process, and the next start detects the damage while it reads
+    /// the state.
     Keys,
-    /// All of it.
+    /// Verifies all keys and all values at once.
     Values,
 }
 
-/// What a member has in the place of its state.
+/// The result of reading a member's state from disk.
 pub enum FoundState {
-    /// Nothing, or what an interrupted creation has left.
+    /// There is no state, or there are only leftovers of an interrupted attempt to create one.
     Absent,
-    /// One that has passed its checks.
+    /// The state exists and has passed verification.
     Sound(SoundState),
-    /// The damage, and the last checkpoint if that can be read.
+    /// The state is damaged. Holds the error that describes the damage, and the last checkpoint if
+    /// it could be read.
     Damaged(OpenError, Option<Checkpoint>),
 }
 
 impl FoundState {
-    /// Reads the state in the directory `member`, which takes seconds per million keys. No file changes.
+    /// Reads and verifies the state in `member_dir`, which takes seconds per million keys. No file
+    /// is modified.
     ///
     /// # Errors
-    /// Its contents are unknown: a file cannot be read, or a newer version has written it.
+    /// The condition of the state cannot be determined, because a file cannot be read or a newer
+    /// version of Kelson wrote the state.
     pub fn read(member_dir: &Path, options: &Options, depth: Depth) -> Result<Self, OpenError> {
         let state_dir = state_dir(member_dir, options);
         let values = if depth == Depth::Keys { Values::Skip } else { Values::Read };
@@ -77,7 +84,8 @@ impl FoundState {
         })
     }
 
-    /// Its last checkpoint, if that is known.
+    /// Returns the last checkpoint of the state, or `None` if the state is absent or its checkpoint
+    /// cannot be read.
     #[must_use]
     pub fn checkpoint(&self) -> Option<Checkpoint> {
         match self {
@@ -98,11 +106,11 @@ fn state_dir(member_dir: &Path, options: &Options) -> StateDir {
 pub struct StateSummary {
     /// Directory of the current generation.
     pub path: PathBuf,
-    /// Its position in the log.
+    /// The log position of the state's last checkpoint.
     pub checkpoint: Checkpoint,
     /// Store revision.
     pub revision: i64,
-    /// Revision of the last compaction; -1 = never.
+    /// The revision of the last compaction, or -1 if the store was never compacted.
     pub compacted: i64,
     /// Number of rows in the history.
     pub rows: u64,
@@ -114,19 +122,21 @@ pub struct StateSummary {
     pub membership: Option<(LogId, Bytes)>,
 }
 
-/// A state that was read. Dropping it closes its files.
+/// A state that has been read and verified, but on which no store runs yet. Dropping this value
+/// closes the state's files.
 pub struct SoundState {
-    /// What it has.
+    /// A summary of the state's contents.
     pub summary: Box<StateSummary>,
-    /// `None` once a store has it.
+    /// The open database and the data loaded from it. `None` after a store has taken ownership of
+    /// them.
     opened: Option<Box<(StateDir, Options, RecoveredState<Loader>)>>,
 }
 
 impl SoundState {
-    /// Creates an empty state in the place of [`FoundState::Absent`].
+    /// Creates an empty state. Call this only after reading has returned [`FoundState::Absent`].
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The files of the new state cannot be written.
     pub fn create(member_dir: &Path, options: &Options) -> Result<Self, OpenError> {
         let state_dir = state_dir(member_dir, options);
         let opened = recover::create_empty(&state_dir)?;
@@ -156,7 +166,8 @@ impl SoundState {
         Self { summary, opened: Some(Box::new((state_dir, options.clone(), recovered))) }
     }
 
-    /// Starts the store of a member. It removes other generations, and converts an older format.
+    /// Starts the store of a member on this state. Starting removes all generations except the
+    /// current one, and converts the state if it has an older format.
     ///
     /// # Errors
     /// A file cannot be written, or a thread cannot be started.
@@ -171,8 +182,9 @@ impl SoundState {
     ) -> Result<(Store, Reader), OpenError> {
         let (state_dir, options, mut recovered) = *self.opened.take().expect("it starts once");
         if user != Use::Reader {
-            // A process may have ended after it renamed `CURRENT` but before it synced the directory. A power
-            // cut could then bring back the old `CURRENT`, after the log was purged because of the new one.
+            // An earlier process may have exited after it renamed `CURRENT` but before it synced
+            // the directory. Without these syncs, a power cut could restore the old `CURRENT` after
+            // the log has purged entries that only the new generation contains.
             sync_dir(&state_dir.path)?;
             sync_dir(state_dir.path.parent().unwrap_or(Path::new(".")))?;
             remove_superseded(&state_dir, &recovered.dir);
@@ -212,13 +224,13 @@ impl Drop for SoundState {
     }
 }
 
-/// Who opens a state.
+/// The kind of program that opens a state.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Use {
     Member,
-    /// A tool that writes. It does not convert an older format.
+    /// A tool that modifies the state. Unlike a member, a tool does not convert an older format.
     Tool,
-    /// A tool that only reads. Each change of the store stays in memory.
+    /// A tool that must not modify any file. Changes to the store are kept in memory only.
     Reader,
 }
 

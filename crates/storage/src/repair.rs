@@ -1,8 +1,9 @@
-//! Puts another member's state in the place of one that is damaged, while the member does not run.
+//! Replaces the damaged state of a member that is not running with a copy of another member's
+//! state.
 //!
-//! The new state is received in `member/state.new`. Only when it is whole does the damaged one get the name
-//! `state.bad-N`. So an interrupted repair leaves the damaged state, or a whole new one that the next start
-//! puts in place.
+//! The new state is received into `member/state.new`. The damaged state is renamed to `state.bad-N`
+//! only after the new state is complete. An interrupted repair therefore leaves either the damaged
+//! state, or a complete new state that the next start moves into place.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::transfer::{ReceivedState, StateReceiver, TransferError};
 
 const NEW: &str = "state.new";
 
-/// The damaged states that were set aside in this `member` directory.
+/// Returns the paths of the damaged states that were renamed to `state.bad-N` in `member_dir`.
 ///
 /// # Errors
 /// The directory cannot be read.
@@ -30,7 +31,8 @@ pub fn damaged_states(member_dir: &Path) -> Result<Vec<PathBuf>, OpenError> {
     Ok(found.into_iter().map(|name| member_dir.join(name)).collect())
 }
 
-/// Whether an interrupted repair has left a state that is whole, and that the vote and the log fit.
+/// Returns true if an interrupted repair left a complete new state in `state.new`. Such a state is
+/// consistent with the member's vote and raft log.
 ///
 /// # Errors
 /// The directory cannot be read.
@@ -38,13 +40,15 @@ pub fn is_fetched(member_dir: &Path) -> Result<bool, OpenError> {
     is_there(&member_dir.join(NEW).join("CURRENT"))
 }
 
-/// Removes what an interrupted repair has left. The caller knows that this is not the only sound state.
+/// Removes `state.new`, which an interrupted repair may have left behind. The caller must have made
+/// sure that `state.new` is not the member's only undamaged state.
 ///
 /// # Errors
-/// It cannot be removed.
+/// The directory cannot be removed.
 pub fn clear(dir: &DataDir) -> Result<(), OpenError> {
     let path = dir.member_dir().join(NEW);
-    // First, so that a part of the state never passes for a whole one.
+    // Remove `CURRENT` first, so that a partly removed state is never mistaken for a complete
+    // state.
     if is_fetched(dir.member_dir())? {
         let current = path.join("CURRENT");
         fs::remove_file(&current).map_err(|error| OpenError::io("remove", &current, error))?;
@@ -53,7 +57,8 @@ pub fn clear(dir: &DataDir) -> Result<(), OpenError> {
     remove(&path)
 }
 
-/// Prepares to receive a state for a member whose own is not open. Blocking.
+/// Prepares to receive a replacement state for a member whose own state is not open. This call
+/// blocks.
 ///
 /// # Errors
 /// `NoSpace`, or `Storage` if the files cannot be made.
@@ -66,8 +71,9 @@ pub fn receive(dir: &DataDir, options: &Options) -> Result<StateReceiver, Transf
     StateReceiver::first_in(&state_dir, options.written_bytes)
 }
 
-/// Makes a state from [`receive`] the member's. Returns where its former one is now, if it had any.
-/// `etcd_marker` is the sender's [`Reader::etcd_marker`](crate::Reader::etcd_marker). Blocking.
+/// Installs a state obtained through [`receive`] as the member's state. Returns the path to which
+/// the previous state was moved, if there was one. `etcd_marker` is the sender's
+/// [`Reader::etcd_marker`](crate::Reader::etcd_marker). This call blocks.
 ///
 /// # Errors
 /// A file cannot be written or renamed.
@@ -82,7 +88,8 @@ pub fn install(
     place_fetched(dir)
 }
 
-/// The last step of [`install`], once [`is_fetched`] holds.
+/// Performs the last step of [`install`]: sets the old state aside and moves the new state into
+/// place. [`is_fetched`] must be true.
 ///
 /// # Errors
 /// A directory cannot be renamed.
@@ -92,10 +99,11 @@ pub fn place_fetched(dir: &DataDir) -> Result<Option<PathBuf>, OpenError> {
     Ok(aside)
 }
 
-/// Gives the member's state the name `state.bad-N`, and returns that. `None` if it has no files.
+/// Renames the member's state directory to `state.bad-N` and returns the new path. Returns `None`
+/// if the state directory is missing or empty.
 ///
 /// # Errors
-/// It cannot be renamed.
+/// The state directory cannot be renamed.
 pub fn set_aside(dir: &DataDir) -> Result<Option<PathBuf>, OpenError> {
     let state = dir.state_dir();
     if !is_there(&state)? || fs::read_dir(&state).is_ok_and(|mut all| all.next().is_none()) {
