@@ -5,9 +5,13 @@
 //! is dropped. This module reads no records of the log or the state, and deletes no file that
 //! Kelson did not create.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+mod etcd;
+mod files;
+mod identity;
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,80 +21,24 @@ use rustix::fs::flock;
 
 use super::pin::{mount_root, names_file, pin};
 use crate::base::access::Access;
-use crate::base::error::{ASK_CHECK, OpenError, is_bad_block};
+use crate::base::error::{OpenError, is_bad_block};
 pub use crate::base::foreign::is_foreign;
 use crate::base::timeout::Timeout;
-
-/// First line of the identity file.
-const MAGIC: &str = "kelson member";
-/// Format version of the data directory that this version writes.
-const FORMAT: u32 = 1;
-
-/// The contents of the placeholder file `snap/db`, which stands where etcd keeps its database.
-pub const PLACEHOLDER: &[u8] =
-    b"This is no database and no backup: the member runs Kelson. Use `etcdctl snapshot save`.\n";
-
-/// The name of a file in `member` that exists only during a rollback window, the period in which
-/// the member can return to etcd.
-pub const RECORD_FILE: &str = "rollback-window";
-/// The name of Kelson's log directory while etcd's log occupies `wal`. The two logs cannot share a
-/// directory, because etcd would delete Kelson's files.
-pub const KELSON_LOG_DIR: &str = "wal.kelson";
-/// The name of a marker file in etcd's log directory. The file makes etcd assume that a log exists,
-/// so etcd fails to start if the directory has no real log file.
-pub const NOTE_FILE: &str = "taken-over-by-kelson.wal";
+use etcd::move_log_into_place;
+pub use etcd::{
+    KELSON_LOG_DIR, NOTE_FILE, PLACEHOLDER, RECORD_FILE, has_etcd_log, has_etcd_snap,
+    has_placeholder, log_dir, refuse_etcd,
+};
+use files::is_absent;
+pub use files::{is_there, make_dir, names, replace_file, sync_dir};
+pub use identity::{Identity, Owner, storage_uuid_in};
+use identity::{IdentityFile, create, identity_path, read_identity, write_identity};
 
 /// How long to wait for another process to release the lock. A forked child process also holds the
 /// lock until it calls `exec`.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Pause between two attempts to get the lock.
 const LOCK_RETRY: Duration = Duration::from_millis(10);
-
-/// The cluster and the member that a data directory belongs to.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Identity {
-    /// Cluster ID, as in every response header.
-    pub cluster_id: u64,
-    /// Member ID, as in every response header.
-    pub member_id: u64,
-}
-
-/// The member to which the Kelson files in a data directory belong, if any.
-#[derive(Debug)]
-pub enum Owner {
-    /// The directory has no Kelson files, or only those that a first start writes before the
-    /// cluster ID and member ID are known.
-    Nobody,
-    /// The files belong to the member that the identity file names.
-    Member,
-    /// The owner is unknown: the identity file is damaged, or it is missing although the directory
-    /// holds data.
-    Lost(OpenError),
-}
-
-impl Owner {
-    /// Determines the owner from the identity file, without modifying any file.
-    ///
-    /// # Errors
-    /// The directory cannot be read, or a newer version has written it.
-    pub fn of(data_dir: &Path) -> Result<Self, OpenError> {
-        let member_dir = data_dir.join("member");
-        let has_file = match read_identity(&member_dir) {
-            Ok(Some((_, Some(_)))) => return Ok(Self::Member),
-            Err(error @ OpenError::Damaged { .. }) => return Ok(Self::Lost(error)),
-            read => read?.is_some(),
-        };
-        // A first start writes the log's first vote before the IDs, and creates the state after the
-        // IDs. So a log is evidence of lost data only if the whole identity file is missing.
-        let is_segment = |name: &String| name.ends_with(".wal") && !name.contains('-');
-        let has_log = !has_file && names(&member_dir.join("wal"))?.iter().any(is_segment);
-        let mut has_data = has_log || is_there(&member_dir.join(KELSON_LOG_DIR))?;
-        for name in names(&member_dir)?.iter().filter(|name| name.starts_with("state")) {
-            has_data |= !names(&member_dir.join(name))?.is_empty();
-        }
-        Ok(if has_data { Self::Lost(missing_identity(&member_dir)) } else { Self::Nobody })
-    }
-}
 
 /// A locked data directory. No other process can use it until this is dropped.
 #[derive(Debug)]
@@ -319,169 +267,6 @@ impl DataDir {
     }
 }
 
-/// Reads the storage UUID from the identity file in `member_dir`. The caller must hold the lock of
-/// the data directory.
-pub fn storage_uuid_in(member_dir: &Path) -> Result<[u8; 16], OpenError> {
-    let path = identity_path(member_dir);
-    let text = fs::read_to_string(&path).map_err(|e| OpenError::unread("read", &path, e))?;
-    Ok(parse(&path, &text)?.0)
-}
-
-/// The contents of the identity file: the storage UUID, and the cluster ID and member ID once they
-/// are known.
-type IdentityFile = ([u8; 16], Option<Identity>);
-
-fn read_identity(member_dir: &Path) -> Result<Option<IdentityFile>, OpenError> {
-    let path = identity_path(member_dir);
-    match fs::read_to_string(&path) {
-        Ok(text) => parse(&path, &text).map(Some),
-        Err(error) if is_absent(&error) => Ok(None),
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            Err(damaged(&path, "it is not text"))
-        }
-        Err(error) => Err(OpenError::unread("read", &path, error)),
-    }
-}
-
-fn missing_identity(member_dir: &Path) -> OpenError {
-    damaged(&identity_path(member_dir), "it is missing although the directory holds data")
-}
-
-fn identity_path(member_dir: &Path) -> PathBuf {
-    member_dir.join("identity")
-}
-
-/// Whether the error proves that the path does not exist. This includes a path below a regular
-/// file.
-fn is_absent(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
-}
-
-/// Returns whether the path exists. Fails if the operating system cannot determine that, for
-/// example because of an I/O error.
-pub fn is_there(path: &Path) -> Result<bool, OpenError> {
-    match path.try_exists() {
-        Err(error) if is_absent(&error) => Ok(false),
-        is_there => is_there.map_err(|error| OpenError::unread("look for", path, error)),
-    }
-}
-
-/// Returns the names of the entries in a directory, except those for which `is_foreign` is true.
-/// The list is empty if the directory does not exist.
-pub fn names(path: &Path) -> Result<Vec<String>, OpenError> {
-    let failed = |error| OpenError::unread("list", path, error);
-    let entries = match fs::read_dir(path) {
-        Err(error) if is_absent(&error) => return Ok(Vec::new()),
-        other => other.map_err(failed)?,
-    };
-    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into());
-    let mut names: Vec<String> = entries.map(name).collect::<io::Result<_>>().map_err(failed)?;
-    names.retain(|name| !is_foreign(name));
-    Ok(names)
-}
-
-/// Creates a directory with mode 0700 if it is missing, and makes its name durable. The parent is
-/// synced even if the directory exists, because the process that created the directory may have
-/// exited before syncing the parent.
-pub fn make_dir(path: &Path) -> Result<(), OpenError> {
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let parent = parent.unwrap_or(Path::new("."));
-    let is_new = !is_there(path)?;
-    if is_new {
-        let made = DirBuilder::new().mode(0o700).recursive(true).create(path);
-        made.map_err(|error| OpenError::io("create directory", path, error))?;
-    }
-    match sync_dir(parent) {
-        // The user may be allowed to traverse the parent of the data directory, but not to open it.
-        Err(OpenError::Io { source, .. })
-            if !is_new && source.kind() == io::ErrorKind::PermissionDenied =>
-        {
-            Ok(())
-        }
-        other => other,
-    }
-}
-
-/// Makes earlier file creations, renames and removals in a directory durable.
-pub fn sync_dir(path: &Path) -> Result<(), OpenError> {
-    let synced = File::open(path).and_then(|dir| dir.sync_all());
-    synced.map_err(|error| OpenError::io("sync directory", path, error))
-}
-
-/// Replaces a file atomically: after a crash it has either the old or the new bytes.
-pub fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), OpenError> {
-    let draft = path.with_extension("tmp");
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    let written = options.open(&draft).and_then(|mut file| {
-        file.write_all(bytes)?;
-        file.sync_all()
-    });
-    written.map_err(|error| OpenError::io("write", &draft, error))?;
-    fs::rename(&draft, path).map_err(|error| OpenError::io("rename to", path, error))?;
-    sync_dir(path.parent().unwrap_or(Path::new(".")))
-}
-
-/// Returns the directory of Kelson's log within `member_dir`: `wal.kelson` if that exists, and
-/// `wal` otherwise.
-#[must_use]
-pub fn log_dir(member_dir: &Path) -> PathBuf {
-    let beside = member_dir.join(KELSON_LOG_DIR);
-    // If the check fails, choose `wal.kelson`, so that reading the log reports the error.
-    if beside.try_exists().unwrap_or(true) { beside } else { member_dir.join("wal") }
-}
-
-/// Renames `wal.kelson` to `wal` once the rollback window has ended. The log stays in `wal.kelson`
-/// if `wal` is a mount point or contains other files.
-fn move_log_into_place(member_dir: &Path) -> Result<(), OpenError> {
-    let beside = member_dir.join(KELSON_LOG_DIR);
-    let usual = member_dir.join("wal");
-    if is_there(&beside)?
-        && !is_there(&member_dir.join(RECORD_FILE))?
-        && has_placeholder(member_dir)?
-    {
-        let _may_be_missing = fs::remove_file(usual.join(NOTE_FILE));
-        let _both_names_work = fs::rename(beside, usual);
-    }
-    Ok(())
-}
-
-/// Refuses a data directory of etcd. etcd keeps a bbolt file in `snap`, and the names of its log
-/// files consist of two numbers.
-pub fn refuse_etcd(member_dir: &Path) -> Result<(), OpenError> {
-    if has_etcd_snap(member_dir)? || has_etcd_log(&member_dir.join("wal"))? {
-        return Err(OpenError::ForeignData { path: member_dir.to_owned() });
-    }
-    Ok(())
-}
-
-/// Returns true if `snap/db` is Kelson's placeholder, which shows that etcd has not run on this
-/// directory since the placeholder was written.
-pub fn has_placeholder(member_dir: &Path) -> Result<bool, OpenError> {
-    let path = member_dir.join("snap/db");
-    let has_length = fs::metadata(&path).map(|file| file.len() == PLACEHOLDER.len() as u64);
-    match has_length.and_then(|has_length| Ok(has_length && fs::read(&path)? == PLACEHOLDER)) {
-        Err(error) if is_absent(&error) => Ok(false),
-        read => read.map_err(|error| OpenError::unread("read", &path, error)),
-    }
-}
-
-/// Returns true if the directory `snap` exists and does not hold Kelson's placeholder, which means
-/// that it belongs to etcd.
-pub fn has_etcd_snap(member_dir: &Path) -> Result<bool, OpenError> {
-    Ok(!has_placeholder(member_dir)? && is_there(&member_dir.join("snap"))?)
-}
-
-/// Whether a directory has a file of etcd's log.
-pub fn has_etcd_log(wal_dir: &Path) -> Result<bool, OpenError> {
-    Ok(names(wal_dir)?.iter().any(|name| {
-        let stem = name.strip_suffix(".wal").and_then(|stem| stem.split_once('-'));
-        let is_number =
-            |text: &str| text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        stem.is_some_and(|(sequence, index)| is_number(sequence) && is_number(index))
-    }))
-}
-
 /// Locks a data directory without reading its identity file, which may be damaged or unreadable.
 /// The lock is held until the returned file is dropped. Returns `None` if the lock file is missing
 /// or on a bad block, because no member can run without that file.
@@ -520,74 +305,10 @@ fn lock(data_dir: &Path, file: File, access: Access) -> Result<File, OpenError> 
     }
 }
 
-/// Creates the identity of a new directory. A directory that has a log or a state but no identity
-/// is not new, and is refused.
-fn create(member_dir: &Path) -> Result<([u8; 16], Option<Identity>), OpenError> {
-    for name in ["wal", KELSON_LOG_DIR, "state"] {
-        if !names(&member_dir.join(name))?.is_empty() {
-            return Err(missing_identity(member_dir));
-        }
-    }
-    let mut storage_uuid = [0; 16];
-    getrandom::fill(&mut storage_uuid).map_err(|error| {
-        OpenError::io("make a uuid for", member_dir, io::Error::other(error.to_string()))
-    })?;
-    write_identity(member_dir, storage_uuid, None)?;
-    Ok((storage_uuid, None))
-}
-
-fn write_identity(
-    member_dir: &Path,
-    storage_uuid: [u8; 16],
-    identity: Option<Identity>,
-) -> Result<(), OpenError> {
-    let mut text =
-        format!("{MAGIC}\nformat {FORMAT}\nuuid {:032x}\n", u128::from_be_bytes(storage_uuid));
-    if let Some(Identity { cluster_id, member_id }) = identity {
-        text += &format!("cluster {cluster_id:016x}\nmember {member_id:016x}\n");
-    }
-    text += &format!("crc {:08x}\n", crc32c::crc32c(text.as_bytes()));
-    replace_file(&identity_path(member_dir), text.as_bytes())
-}
-
-fn parse(path: &Path, text: &str) -> Result<([u8; 16], Option<Identity>), OpenError> {
-    let mut lines = text.lines();
-    if lines.next() != Some(MAGIC) {
-        return Err(damaged(path, "its first line is wrong"));
-    }
-    let format = lines.next().and_then(|line| line.strip_prefix("format ")?.parse::<u32>().ok());
-    let format = format.ok_or_else(|| damaged(path, "it has no format version"))?;
-    let (body, crc) = text.split_at(text.rfind("crc ").unwrap_or(text.len()));
-    let fits = |body: &str| crc == format!("crc {:08x}\n", crc32c::crc32c(body.as_bytes()));
-    // If the checksum matches once the current version is substituted, the version number is
-    // corrupt, and the file is not from a newer version.
-    let as_today = body.replacen(&format!("format {format}"), &format!("format {FORMAT}"), 1);
-    if format != FORMAT && !fits(&as_today) {
-        let path = path.to_owned();
-        return Err(OpenError::NewerVersion { path, found: format, known: FORMAT });
-    }
-    if !fits(body) {
-        return Err(damaged(path, "its checksum does not match"));
-    }
-    let field = |name: &str| {
-        let value = body.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        value.and_then(|hex| u128::from_str_radix(hex, 16).ok())
-    };
-    let uuid = field("uuid").ok_or_else(|| damaged(path, "it has no uuid"))?;
-    let id = |name: &str| field(name).and_then(|id| u64::try_from(id).ok());
-    let identity = match (id("cluster"), id("member")) {
-        (Some(cluster_id), Some(member_id)) => Some(Identity { cluster_id, member_id }),
-        _ => None,
-    };
-    Ok((uuid.to_be_bytes(), identity))
-}
-
-fn damaged(path: &Path, reason: &str) -> OpenError {
-    OpenError::Damaged { path: path.to_owned(), reason: reason.to_owned(), advice: ASK_CHECK }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     const IDENTITY: Identity = Identity { cluster_id: 0xcdf8_181e_3258_6a7c, member_id: 7 };
