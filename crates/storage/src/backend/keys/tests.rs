@@ -1,10 +1,12 @@
 //! Golden-byte tests for every key and value on disk, and tests of how the decoders handle damaged
 //! input.
 
-use kelson_api::authpb::{Permission, UserAddOptions};
+use kelson_api::authpb::{Permission, Role, User, UserAddOptions};
+use kelson_api::etcdserverpb::Member;
 use kelson_testkit::hex;
 
 use super::*;
+use crate::base::types::AuthRows;
 
 fn member() -> Member {
     Member {
