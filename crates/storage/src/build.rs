@@ -128,7 +128,7 @@ impl KeptRows {
         Ok(Self::default())
     }
 
-    fn misfit(&self, dir: &Path) -> BuildError {
+    fn mismatch_error(&self, dir: &Path) -> BuildError {
         let rows = self.tally.rows;
         failed(
             dir,
@@ -209,7 +209,7 @@ impl<'a> StateBuilder<'a> {
         }
         if self.tally.rows <= self.kept.tally.rows {
             if self.tally.rows == self.kept.tally.rows && self.tally != self.kept.tally {
-                return Err(self.kept.misfit(&self.dir));
+                return Err(self.kept.mismatch_error(&self.dir));
             }
             if self.tally.rows.is_multiple_of(STEP_PAIRS) {
                 (self.progress)(self.kept.done);
@@ -226,7 +226,7 @@ impl<'a> StateBuilder<'a> {
     /// Returns the same errors as [`Self::add`].
     pub fn finish(mut self, tables: &Tables, marker: i64) -> Result<Imported, BuildError> {
         if self.tally.rows < self.kept.tally.rows {
-            return Err(self.kept.misfit(&self.dir));
+            return Err(self.kept.mismatch_error(&self.dir));
         }
         for pair in keys::encode_tables(tables) {
             self.put(pair)?;

@@ -26,19 +26,19 @@ pub fn is_fixed(path: &Path) -> Result<bool, OpenError> {
         return Ok(true);
     }
     match statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS) {
-        Ok(told) if told.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) => {
-            Ok(told.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+        Ok(stat) if stat.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) => {
+            Ok(stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
         }
         // Fall back to comparing device numbers. Linux has `statx` only since 4.11, and reports
         // mount points through it only since 5.8.
-        _ => begins_a_device(path, &found).map_err(unread),
+        _ => is_on_other_device(path, &found).map_err(unread),
     }
 }
 
 /// Returns true if the directory is on a different device than its parent. This check misses a bind
 /// mount from the same file system, which is harmless: renaming such a mount point fails and
 /// changes nothing.
-fn begins_a_device(path: &Path, found: &fs::Metadata) -> io::Result<bool> {
+fn is_on_other_device(path: &Path, found: &fs::Metadata) -> io::Result<bool> {
     Ok(found.is_dir() && found.dev() != fs::metadata(path.join(".."))?.dev())
 }
 
@@ -120,7 +120,7 @@ mod tests {
         let temp = tempfile::tempdir().expect("a directory");
         for (path, is_mounted) in [(Path::new("/proc"), true), (temp.path(), false)] {
             let found = fs::metadata(path).expect("exists");
-            assert_eq!(begins_a_device(path, &found).expect("reads"), is_mounted);
+            assert_eq!(is_on_other_device(path, &found).expect("reads"), is_mounted);
             assert_eq!(is_fixed(path).expect("reads"), is_mounted);
         }
         assert!(!is_fixed(&temp.path().join("missing")).expect("reads"));

@@ -61,7 +61,7 @@ pub(crate) struct Contents {
 
 /// The database that a rewrite copies. During the rewrite the database may gain rows and its tables
 /// may change, but no row is removed.
-pub(crate) trait Original {
+pub(crate) trait RewriteSource {
     fn backend(&mut self) -> &mut dyn Backend;
 
     /// Returns the revision of the newest row in the database.
@@ -78,21 +78,21 @@ pub(crate) trait Original {
 
     /// Writes pending changes to the database between two steps of the copy. Returns false if the
     /// rewrite should be cancelled.
-    fn keep_up(&mut self) -> Result<bool, EngineError> {
+    fn write_pending(&mut self) -> Result<bool, EngineError> {
         Ok(true)
     }
 
     /// Completes a checkpoint and returns its tally; `None` if the disk is too full.
-    fn settle(&mut self) -> Result<Option<Tally>, EngineError>;
+    fn final_checkpoint(&mut self) -> Result<Option<Tally>, EngineError>;
 }
 
 /// A source database that receives no writes during the rewrite, together with its tally.
-impl Original for (&mut Box<dyn Backend>, Tally) {
+impl RewriteSource for (&mut Box<dyn Backend>, Tally) {
     fn backend(&mut self) -> &mut dyn Backend {
         self.0.as_mut()
     }
 
-    fn settle(&mut self) -> Result<Option<Tally>, EngineError> {
+    fn final_checkpoint(&mut self) -> Result<Option<Tally>, EngineError> {
         Ok(Some(self.1))
     }
 }
@@ -100,40 +100,44 @@ impl Original for (&mut Box<dyn Backend>, Tally) {
 /// Limits how long the source database keeps accepting writes while its rows are copied. Without a
 /// limit the copy might never finish, because writers may be faster than the copy, or may add a row
 /// during each of the copy's fsyncs.
-struct Chase {
+struct CatchUpRounds {
     /// The current round ends when the copy contains all rows up to this revision.
     revision: i64,
     rounds_left: u32,
 }
 
-impl Chase {
-    fn of(old: &dyn Original) -> Self {
+impl CatchUpRounds {
+    fn of(old: &dyn RewriteSource) -> Self {
         Self { revision: old.revision(), rounds_left: ROUNDS }
     }
 
-    /// Calls [`Original::keep_up`], unless all rounds are used up. Returns false if the rewrite
+    /// Calls [`RewriteSource::write_pending`], unless all rounds are used up. Returns false if the rewrite
     /// should be cancelled.
-    fn keep_up(&mut self, old: &mut dyn Original, cursor: &Cursor) -> Result<bool, EngineError> {
+    fn write_pending(
+        &mut self,
+        old: &mut dyn RewriteSource,
+        cursor: &Cursor,
+    ) -> Result<bool, EngineError> {
         if cursor.revision() >= self.revision && old.revision() > self.revision {
             let Some(rounds_left) = self.rounds_left.checked_sub(1) else {
                 return Ok(old.is_wanted());
             };
             *self = Self { revision: old.revision(), rounds_left };
         }
-        old.keep_up()
+        old.write_pending()
     }
 }
 
 /// Brings the copy `new`, whose rows have the tally `rows`, up to date with everything written to
 /// `old` since the copy began. Returns false if the rewrite was cancelled or the disk is too full.
 fn catch_up(
-    old: &mut dyn Original,
+    old: &mut dyn RewriteSource,
     new: &mut dyn Backend,
     mut cursor: Cursor,
     mut rows: Tally,
-    has_room: impl Fn(&mut dyn Original) -> bool,
+    has_room: impl Fn(&mut dyn RewriteSource) -> bool,
 ) -> Result<bool, EngineError> {
-    let mut chase = Chase::of(old);
+    let mut rounds = CatchUpRounds::of(old);
     loop {
         let pairs = cursor.new_rows(old.backend())?;
         if pairs.is_empty() {
@@ -143,11 +147,11 @@ fn catch_up(
         new.write(pairs)?;
         new.flush()?;
         let is_behind = cursor.revision() < old.revision();
-        if !has_room(old) || is_behind && !chase.keep_up(old, &cursor)? {
+        if !has_room(old) || is_behind && !rounds.write_pending(old, &cursor)? {
             return Ok(false);
         }
     }
-    let Some(wanted) = old.settle()? else { return Ok(false) };
+    let Some(wanted) = old.final_checkpoint()? else { return Ok(false) };
     if rows != wanted {
         return Err(failed(&format!("the copy has {rows:?} instead of {wanted:?}")));
     }
@@ -191,7 +195,7 @@ type Rewritten = Option<(PathBuf, Box<dyn Backend>)>;
 
 /// Fails with `NoRoom` unless the disk has room for a copy of `copy_bytes`, of which
 /// `written_bytes` are already written.
-fn demand_room(dir: &Path, copy_bytes: u64, written_bytes: u64) -> Result<(), DefragmentError> {
+fn require_space(dir: &Path, copy_bytes: u64, written_bytes: u64) -> Result<(), DefragmentError> {
     let Some(disk) = DiskSpace::of(dir) else { return Ok(()) };
     let spare_bytes = left_by_copies(&disk);
     let free_bytes = disk.free_bytes.saturating_add(written_bytes);
@@ -222,7 +226,7 @@ pub(crate) fn open_watched(
 pub(crate) fn rewrite(
     state_dir: &StateDir,
     current: &Path,
-    old: &mut dyn Original,
+    old: &mut dyn RewriteSource,
     Contents { long_bytes, data_bytes, unused_bytes }: Contents,
     open: impl Fn(&Path) -> Result<Box<dyn Backend>, EngineError>,
 ) -> Result<Result<Rewritten, DefragmentError>, EngineError> {
@@ -234,7 +238,7 @@ pub(crate) fn rewrite(
     // Add `long_bytes`, because values that an older format compressed together in a leaf may take
     // far more space once each value is compressed separately.
     let expected = data_bytes.min(before.saturating_sub(unused_bytes) + long_bytes);
-    if let Err(no_room) = demand_room(&state_dir.path, expected, 0) {
+    if let Err(no_room) = require_space(&state_dir.path, expected, 0) {
         return Ok(Err(no_room));
     }
     failpoint::hit("defragBeforeCopy");
@@ -243,22 +247,22 @@ pub(crate) fn rewrite(
     // Check the free space again at each step. The copy may be larger than expected, and the log
     // and other programs use up space in the meantime.
     let no_room = OnceCell::new();
-    let has_room = |old: &mut dyn Original| {
+    let has_room = |old: &mut dyn RewriteSource| {
         let written = used_bytes(&dir);
         old.note_copied(written);
-        demand_room(&dir, written, written).map_err(|error| no_room.set(error)).is_ok()
+        require_space(&dir, written, written).map_err(|error| no_room.set(error)).is_ok()
     };
     let give_up = || discard().map(|()| no_room.get().cloned().map_or(Ok(None), Err));
     let mut cursor = Cursor::default();
-    let mut chase = Chase::of(old);
-    while chase.keep_up(old, &cursor)?
+    let mut rounds = CatchUpRounds::of(old);
+    while rounds.write_pending(old, &cursor)?
         && has_room(old)
         && copy.put_next(old.backend(), &mut cursor)?
     {}
     let mut goes_on = Ok(no_room.get().is_none());
     let checked = copy.finish(|| {
         if matches!(goes_on, Ok(true)) {
-            goes_on = old.keep_up();
+            goes_on = old.write_pending();
         }
         matches!(goes_on, Ok(true))
     });

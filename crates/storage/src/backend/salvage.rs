@@ -15,7 +15,7 @@ use super::generation::{StateDir, current_generation, first_generation, make_cur
 use super::keys::{self, Tables, Tally};
 use super::recover::all_generations;
 use super::state_error::StateError;
-use super::values::{Database, LooseValues, Rescued};
+use super::values::{Database, Rescued, SalvageReader};
 use crate::base::error::OpenError;
 use crate::base::row;
 
@@ -101,7 +101,7 @@ fn lost_tables(path: &Path, reason: impl ToString) -> OpenError {
 /// The progress of reading a damaged generation, and the pairs recovered from it so far.
 struct Reading<'a> {
     dir: &'a Path,
-    values: LooseValues,
+    values: SalvageReader,
     /// The recovered rows that are buffered for the next write.
     waiting: Vec<Pair>,
     waiting_bytes: usize,
@@ -121,7 +121,7 @@ impl<'a> Reading<'a> {
     fn new(dir: &'a Path) -> Self {
         Self {
             dir,
-            values: LooseValues::of(dir),
+            values: SalvageReader::of(dir),
             waiting: Vec::new(),
             waiting_bytes: 0,
             tables: Tables::default(),

@@ -64,7 +64,7 @@ impl GenerationDraft {
         dir: impl FnOnce() -> Result<PathBuf, TransferError>,
     ) -> Result<Self, TransferError> {
         let claim = state_dir.claim().ok_or(TransferError::Busy)?;
-        demand_room(state_dir)?;
+        require_space(state_dir)?;
         let dir = dir()?;
         let path = dir.clone();
         let cache_bytes = state_dir.cache_bytes;
@@ -107,7 +107,7 @@ impl GenerationDraft {
     }
 
     fn flush(&mut self) -> Result<(), TransferError> {
-        demand_room(&self.state_dir)?;
+        require_space(&self.state_dir)?;
         self.waiting_bytes = 0;
         self.copy.put_compressed(std::mem::take(&mut self.waiting_compressed))?;
         Ok(self.copy.put(std::mem::take(&mut self.waiting))?)
@@ -125,7 +125,7 @@ impl GenerationDraft {
 
 /// Fails with `NoSpace` if the disk has too little room for another write, because the database
 /// cannot recover from a write to a full disk.
-fn demand_room(state_dir: &StateDir) -> Result<(), TransferError> {
+fn require_space(state_dir: &StateDir) -> Result<(), TransferError> {
     let has_room = disk_space::has_room_to_copy(&state_dir.path);
     if has_room { Ok(()) } else { Err(TransferError::NoSpace) }
 }

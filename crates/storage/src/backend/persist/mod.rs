@@ -303,7 +303,13 @@ impl Persister {
             self.shared.changed.wait(&mut queue);
         }
         let after = queue.pushed;
-        queue.slices.push_back(CompactionSlice { rows, revision, last, after, sifted: i64::MAX });
+        queue.slices.push_back(CompactionSlice {
+            rows,
+            revision,
+            last,
+            after,
+            only_tombstones_after: i64::MAX,
+        });
         queue.is_idle = false;
         self.shared.work.notify_one();
     }

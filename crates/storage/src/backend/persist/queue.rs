@@ -67,7 +67,7 @@ pub(super) struct HeldRows {
 }
 
 impl HeldRows {
-    fn spares(&self, slice: &CompactionSlice) -> bool {
+    fn allows_removal_of(&self, slice: &CompactionSlice) -> bool {
         !self.except.is_empty()
             && slice.rows.iter().all(|(key, _)| self.except.binary_search(key).is_ok())
     }
@@ -90,7 +90,7 @@ pub(super) struct CompactionSlice {
     pub(super) after: u64,
     /// Among the slice's rows after this revision, only tombstones remain; the other rows were
     /// already taken out for removal. `i64::MAX` until that happens.
-    pub(super) sifted: i64,
+    pub(super) only_tombstones_after: i64,
 }
 
 impl Queue {
@@ -133,19 +133,22 @@ impl Queue {
         let is_written =
             |slice: &CompactionSlice| slice.after <= self.written && slice.revision <= scheduled;
         let first = self.slices.front().filter(|slice| is_written(slice))?;
-        if self.guards.iter().all(|guard| guard.spares(first)) {
+        if self.guards.iter().all(|guard| guard.allows_removal_of(first)) {
             self.is_removing = true;
             return self.slices.pop_front();
         }
         let held = self.guards.iter().map(|guard| guard.revision).max()?;
-        let at = self.slices.iter().position(|slice| is_written(slice) && slice.sifted > held)?;
+        let at = self
+            .slices
+            .iter()
+            .position(|slice| is_written(slice) && slice.only_tombstones_after > held)?;
         let slice = &mut self.slices[at];
         // Keep tombstones. Without its tombstone, a row that a guard holds would look like the
         // key's newest revision to the next start.
         let rows = slice.rows.extract_if(.., |(key, tombstone)| key.main > held && !*tombstone);
         let taken = CompactionSlice { rows: rows.collect(), last: false, ..*slice };
         slice.rows.shrink_to_fit();
-        slice.sifted = held;
+        slice.only_tombstones_after = held;
         if slice.rows.is_empty() && !slice.last {
             self.slices.remove(at);
         }
@@ -225,7 +228,7 @@ mod tests {
             revision: 1,
             last: true,
             after: 1,
-            sifted: i64::MAX,
+            only_tombstones_after: i64::MAX,
         };
         let (answer, _wait) = std::sync::mpsc::sync_channel(1);
         let request = TablesRequest { after: 1, answer };

@@ -21,7 +21,7 @@ pub(super) struct Collector {
     next: Option<(u64, u64)>,
     /// Files that cannot be collected, because damage prevents scanning their entries. These files
     /// remain until a defragmentation.
-    left: BTreeSet<u64>,
+    uncollectable: BTreeSet<u64>,
 }
 
 impl Collector {
@@ -40,7 +40,7 @@ impl Collector {
         is_full: bool,
     ) -> Result<Option<(Vec<Pair>, CompressedRows)>, EngineError> {
         let begun = self.next.take().filter(|(number, _)| files.records.contains_key(number));
-        let next = begun.or_else(|| Some((files.sparsest(&self.left, is_full)?, 0)));
+        let next = begun.or_else(|| Some((files.sparsest(&self.uncollectable, is_full)?, 0)));
         let Some((number, mut at)) = next else { return Ok(None) };
         if files.records.last_key_value().is_some_and(|(last, _)| *last == number) {
             files.begin_file()?;
@@ -63,7 +63,7 @@ impl Collector {
             }
             let Some(entry) = file.entry(at).map_err(&failed)? else {
                 tracing::warn!(dir = %dir.display(), number, "a value file cannot be freed; defragment");
-                self.left.insert(number);
+                self.uncollectable.insert(number);
                 return Ok(Some(rows));
             };
             at = entry.end();

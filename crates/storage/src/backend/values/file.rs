@@ -142,7 +142,7 @@ impl ValueFile {
 
     /// Truncates the file to its recorded length, which removes any bytes that an interrupted flush
     /// has appended.
-    pub(super) fn cut(&self) -> io::Result<()> {
+    pub(super) fn truncate(&self) -> io::Result<()> {
         match self.shared.handle.get() {
             Some(file) if self.path.metadata()?.len() > self.written => {
                 file.with(&self.path, |file| file.set_len(self.written))

@@ -65,7 +65,7 @@ pub(super) struct Files {
     /// The minimum length at which a value file counts as full. Unit: bytes.
     full_min: u64,
     /// True once the leftovers of any interrupted flush have been removed.
-    is_tidy: bool,
+    are_leftovers_removed: bool,
 }
 
 impl Files {
@@ -88,7 +88,15 @@ impl Files {
         }
         let open = Arc::new(RwLock::new(open));
         let changed = BTreeSet::new();
-        Ok(Self { dir, open, records, changed, compressors: Vec::new(), full_min, is_tidy: false })
+        Ok(Self {
+            dir,
+            open,
+            records,
+            changed,
+            compressors: Vec::new(),
+            full_min,
+            are_leftovers_removed: false,
+        })
     }
 
     /// Moves the values of these rows to a file, and leaves pointers in their place.
@@ -183,7 +191,7 @@ impl Files {
             }
         }
         let chosen = match open[&last].dictionary() {
-            Ok(same) if self.is_steady() => Ok(same.bytes.clone()),
+            Ok(same) if self.has_stable_ratio() => Ok(same.bytes.clone()),
             _ => next_dictionary(&open[&last], record.uncompressed, &known),
         };
         drop(open);
@@ -194,7 +202,7 @@ impl Files {
     /// Returns true if the last two files have similar compression ratios and no periodic
     /// retraining is due, so that training a new dictionary is unlikely to help. Training takes
     /// more CPU time than compressing a small file.
-    fn is_steady(&self) -> bool {
+    fn has_stable_ratio(&self) -> bool {
         let mut newest = self.records.iter().rev();
         let (Some((number, last)), Some((_, before))) = (newest.next(), newest.next()) else {
             return false;
@@ -227,14 +235,15 @@ impl Files {
     }
 
     /// Returns the value file with the lowest share of live data among the files that are worth
-    /// collecting, ignoring the files in `left`. A file is worth collecting if moving its values
+    /// collecting, ignoring the files in `uncollectable`. A file is worth collecting if moving its values
     /// frees more than it writes, or if all files together hold too much garbage.
-    pub(super) fn sparsest(&self, left: &BTreeSet<u64>, is_full: bool) -> Option<u64> {
+    pub(super) fn sparsest(&self, uncollectable: &BTreeSet<u64>, is_full: bool) -> Option<u64> {
         let part = if is_full { WASTE_PART_IF_FULL } else { WASTE_PART };
         // Do not count the dictionary as garbage, because the file that receives the moved values
         // may need a dictionary too.
         let waste = |it: &FileRecord| it.len.saturating_sub(it.used + DICTIONARY_MAX as u64);
-        let files = || self.records.iter().filter(|(n, it)| it.used > 0 && !left.contains(n));
+        let files =
+            || self.records.iter().filter(|(n, it)| it.used > 0 && !uncollectable.contains(n));
         let used: u64 = files().map(|(_, it)| it.used).sum();
         let is_wasteful = files().map(|(_, it)| waste(it)).sum::<u64>() > used / part;
         let is_worth_it = |it: &FileRecord| {
@@ -248,8 +257,8 @@ impl Files {
 
     /// Flushes the files and the tree. Returns the number of bytes written.
     pub(super) fn flush(&mut self, tree: &mut dyn Backend) -> Result<u64, EngineError> {
-        if !std::mem::replace(&mut self.is_tidy, true) {
-            self.tidy().map_err(|error| failed("flush", &self.dir, &error))?;
+        if !std::mem::replace(&mut self.are_leftovers_removed, true) {
+            self.remove_leftovers().map_err(|error| failed("flush", &self.dir, &error))?;
         }
         let (unused, used): (Vec<u64>, _) = std::mem::take(&mut self.changed)
             .into_iter()
@@ -302,14 +311,14 @@ impl Files {
             && let Err(error) = fs::remove_file(&path)
         {
             tracing::warn!(path = %path.display(), %error, "cannot remove an unused file");
-            self.is_tidy = false;
+            self.are_leftovers_removed = false;
         }
     }
 
     /// Removes the leftovers of an interrupted flush: files without a record, and bytes beyond a
     /// file's recorded length. This cleanup is deferred until the first flush, because a database
     /// that turns out to be damaged or outdated must not be modified.
-    fn tidy(&self) -> io::Result<()> {
+    fn remove_leftovers(&self) -> io::Result<()> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             other => other?,
@@ -321,7 +330,7 @@ impl Files {
             let number = u64::from_str_radix(&name, 16).ok();
             let Some(number) = number.filter(|n| path_of(&self.dir, *n) == path) else { continue };
             match open.get(&number).filter(|file| !file.is_new()) {
-                Some(file) => file.cut()?,
+                Some(file) => file.truncate()?,
                 None => fs::remove_file(&path)?,
             }
         }

@@ -10,8 +10,8 @@ mod collect;
 mod compress;
 mod file;
 mod files;
-mod loose;
 mod reader;
+mod salvage;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,8 +31,8 @@ use crate::base::access::Access;
 use collect::Collector;
 use file::damaged;
 use files::{Files, failure};
-pub(super) use loose::{LooseValues, Rescued};
 use reader::{ValueReader, pointer_in};
+pub(super) use salvage::{Rescued, SalvageReader};
 
 /// The name of the subdirectory of a generation that holds the value files.
 const DIR: &str = "values";
@@ -126,16 +126,20 @@ impl Database {
         let mut count = 0;
         let mut bytes = 0;
         for (key, value) in &mut pairs {
-            match (self.values.watch(pointer_in(key, value))?, &mut compressed) {
+            match (self.values.mark_suspect_on_error(pointer_in(key, value))?, &mut compressed) {
                 (Some(pointer), Some(compressed)) if pointer.has_compressed_value() => {
                     let stored = self.values.read_compressed(&open, key, &pointer);
-                    let row =
-                        CompressedRow { pointer: value.clone(), value: self.values.watch(stored)? };
+                    let row = CompressedRow {
+                        pointer: value.clone(),
+                        value: self.values.mark_suspect_on_error(stored)?,
+                    };
                     bytes += pointer.location.len as usize;
                     compressed.push((key.clone(), row));
                 }
                 (Some(_), _) => {
-                    let row = self.values.watch(self.values.restore(&open, key, value, values))?;
+                    let row = self
+                        .values
+                        .mark_suspect_on_error(self.values.restore(&open, key, value, values))?;
                     *value = row.map_or_else(|| value.clone(), Bytes::from);
                 }
                 _ => {}
@@ -162,7 +166,7 @@ impl Backend for Database {
         let mut long: Vec<_> = puts.iter_mut().filter(is_long).collect();
         if !long.is_empty() {
             let stored = writable(&mut self.files).store(&mut long);
-            self.values.watch(stored)?;
+            self.values.mark_suspect_on_error(stored)?;
         }
         self.tree.write(puts)
     }
@@ -195,7 +199,7 @@ impl Backend for Database {
         let open = open.read();
         let Some(stored) = self.tree.get(key)? else { return Ok(None) };
         let restored = self.values.restore(&open, key, &stored, values);
-        Ok(Some(self.values.watch(restored)?.map_or(stored, Bytes::from)))
+        Ok(Some(self.values.mark_suspect_on_error(restored)?.map_or(stored, Bytes::from)))
     }
 
     fn scan(
@@ -223,7 +227,7 @@ impl Backend for Database {
         let open = self.values.open.read();
         let pairs = self.tree.scan(range, limit, usize::MAX, Values::Skip)?;
         let located = pairs.into_iter().map(|(key, stored)| {
-            let pointer = self.values.watch(pointer_in(&key, &stored))?;
+            let pointer = self.values.mark_suspect_on_error(pointer_in(&key, &stored))?;
             // A read-only database returns no addresses. An address is read directly from the file,
             // and such a database keeps new values only in memory.
             let address =
@@ -309,7 +313,9 @@ impl Backend for Database {
         }
         let files = writable(&mut self.files);
         let taken = self.collector.take(files, self.tree.as_mut(), &self.values, is_full);
-        let Some((rows, compressed)) = self.values.watch(taken)? else { return Ok(None) };
+        let Some((rows, compressed)) = self.values.mark_suspect_on_error(taken)? else {
+            return Ok(None);
+        };
         let whole = rows.iter().map(|(key, row)| (key.clone(), row.len()));
         let all =
             whole.chain(compressed.iter().map(|(key, row)| (key.to_vec(), row.value.bytes.len())));

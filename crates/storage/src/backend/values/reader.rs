@@ -114,7 +114,10 @@ impl ValueReader {
     /// Returns `result` unchanged, but first creates the `suspect` marker file if `result` is an
     /// error. The process ends after such an error, and without the marker the restarted member
     /// would serve requests until it hit the same damage again.
-    pub(super) fn watch<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
+    pub(super) fn mark_suspect_on_error<T>(
+        &self,
+        result: Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
         let path = || self.dir.join(SUSPECT);
         if result.is_err()
             && self.access == Access::Write

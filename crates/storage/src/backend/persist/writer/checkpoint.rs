@@ -64,14 +64,14 @@ impl<D: DurableLog> StateWriter<D> {
             .unflushed_bytes
             .fetch_sub(std::mem::take(&mut self.delta_bytes), Ordering::Relaxed);
         self.moved_bytes = 0;
-        self.thinned_bytes = 0;
+        self.compacted_leaf_bytes = 0;
         let usual = SLOW_SYNCS + Duration::from_millis(written / SLOW_BYTES_PER_MS);
         self.has_slow_syncs = !self.config.synchronous && start.elapsed() > usual;
         self.dirty_bytes = 0;
         self.dirty_since = None;
         self.checkpoint_pairs = checkpoint_pairs;
         let revision = self.before_entry.map_or(self.revision, |(revision, _)| revision);
-        self.announce(|progress| {
+        self.publish_progress(|progress| {
             progress.durable_revision.store(revision, Ordering::Release);
             progress.durable_applied.send_replace(applied);
         });
@@ -85,7 +85,7 @@ impl<D: DurableLog> StateWriter<D> {
     /// Free space that the next checkpoint may need. Unit: bytes.
     pub(super) fn needed_bytes(&self) -> u64 {
         let tree_bytes = self.shared.footprint.lock().tree_bytes;
-        let estimate = self.thinned_bytes + self.last_extra_bytes;
+        let estimate = self.compacted_leaf_bytes + self.last_extra_bytes;
         // A checkpoint rewrites at most the whole tree, so cap the estimate if the tree's size is
         // known.
         let leaves = if tree_bytes == 0 { estimate } else { estimate.min(tree_bytes) };
@@ -154,7 +154,7 @@ impl<D: DurableLog> StateWriter<D> {
 
     /// Updates the published progress, unless this persister has been replaced by another
     /// persister.
-    pub(super) fn announce<T>(&self, update: impl FnOnce(&PersistProgress) -> T) {
+    pub(super) fn publish_progress<T>(&self, update: impl FnOnce(&PersistProgress) -> T) {
         let queue = self.shared.queue.lock();
         if !queue.is_retired {
             update(&self.shared.progress);

@@ -13,7 +13,7 @@ use super::{EngineError, StateWriter};
 use crate::backend::engine::Backend;
 use crate::backend::keys::Tally;
 use crate::backend::persist::{DurableLog, Moves};
-use crate::backend::rewrite::{Contents, DefragmentError, Original, open_watched, rewrite};
+use crate::backend::rewrite::{Contents, DefragmentError, RewriteSource, open_watched, rewrite};
 use crate::backend::{disk_space, generation};
 
 /// The database is reopened only once written data in memory reaches the size of the database's
@@ -140,8 +140,8 @@ impl<D: DurableLog> StateWriter<D> {
         let unused_bytes = self.backend().unused_bytes();
         let rows = Contents { long_bytes: self.long_bytes, data_bytes, unused_bytes };
         let tally = self.tally;
-        let mut serving = Serving { writer: self, next_write: Instant::now() };
-        let rewritten = rewrite(&state_dir, &current, &mut serving, rows, open)?;
+        let mut source = LiveSource { writer: self, next_write: Instant::now() };
+        let rewritten = rewrite(&state_dir, &current, &mut source, rows, open)?;
         self.shared.footprint.lock().copy_bytes = 0;
         let Ok(Some((dir, new_backend))) = rewritten else { return Ok(rewritten.map(|_| false)) };
         let shared = Arc::clone(&self.shared);
@@ -172,12 +172,12 @@ const WRITE_TIME_MAX: Duration = Duration::from_millis(300);
 
 /// Presents the state writer as the source of a rewrite, so that queued deltas are still written
 /// between the steps of the copy.
-struct Serving<'a, D> {
+struct LiveSource<'a, D> {
     writer: &'a mut StateWriter<D>,
     next_write: Instant,
 }
 
-impl<D: DurableLog> Original for Serving<'_, D> {
+impl<D: DurableLog> RewriteSource for LiveSource<'_, D> {
     fn backend(&mut self) -> &mut dyn Backend {
         self.writer.backend()
     }
@@ -194,7 +194,7 @@ impl<D: DurableLog> Original for Serving<'_, D> {
         !self.writer.shared.queue.lock().is_stopping
     }
 
-    fn keep_up(&mut self) -> Result<bool, EngineError> {
+    fn write_pending(&mut self) -> Result<bool, EngineError> {
         let writer = &mut *self.writer;
         let start = Instant::now();
         let shared = writer.shared.clone();
@@ -228,7 +228,7 @@ impl<D: DurableLog> Original for Serving<'_, D> {
         Ok(true)
     }
 
-    fn settle(&mut self) -> Result<Option<Tally>, EngineError> {
+    fn final_checkpoint(&mut self) -> Result<Option<Tally>, EngineError> {
         let writer = &mut *self.writer;
         let is_durable = writer.before_entry.is_none()
             && (writer.dirty_since.is_none()

@@ -58,7 +58,7 @@ pub(super) struct StateWriter<D> {
     /// garbage collection has moved, and for the leaves from which a compaction has removed rows.
     delta_bytes: u64,
     moved_bytes: u64,
-    thinned_bytes: u64,
+    compacted_leaf_bytes: u64,
     /// The revision and the tally from before the last entry, while only some of that entry's rows
     /// are in the database. `None` between entries.
     before_entry: Option<(i64, Tally)>,
@@ -123,7 +123,7 @@ impl<D: DurableLog> StateWriter<D> {
             dirty_bytes: 0,
             delta_bytes: 0,
             moved_bytes: 0,
-            thinned_bytes: 0,
+            compacted_leaf_bytes: 0,
             before_entry: None,
             dirty_since: None,
             unevicted_bytes: 0,
@@ -434,7 +434,8 @@ impl<D: DurableLog> StateWriter<D> {
                 let range = keys::rows_from(revision);
                 let leaf = self.backend().scan(range, LEAF_ROWS, BATCH_BYTES, Values::Skip)?;
                 loaded_bytes += leaf.iter().map(|(_, row)| row.len() + row_cost).sum::<usize>();
-                self.thinned_bytes += leaf.iter().map(|(_, row)| row_bytes(row.len())).sum::<u64>();
+                self.compacted_leaf_bytes +=
+                    leaf.iter().map(|(_, row)| row_bytes(row.len())).sum::<u64>();
                 counted_until = leaf.last().map_or(counted_until, |(last, _)| last.clone());
             }
             if let Some(value) = self.backend().remove(&key)? {
@@ -466,7 +467,9 @@ impl<D: DurableLog> StateWriter<D> {
                 return Ok(());
             }
             failpoint::hit("compactAfterSetFinishedCompact");
-            self.announce(|progress| progress.finished_compaction.send_replace(slice.revision));
+            self.publish_progress(|progress| {
+                progress.finished_compaction.send_replace(slice.revision)
+            });
         } else {
             failpoint::hit("compactAfterCommitBatch");
             self.checkpoint_if_due()?;

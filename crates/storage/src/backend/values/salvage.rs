@@ -22,12 +22,12 @@ pub(crate) enum Rescued {
 
 /// Reads the value files of one damaged generation, and opens each file when a pointer first refers
 /// to it.
-pub(crate) struct LooseValues {
+pub(crate) struct SalvageReader {
     reader: ValueReader,
     open: BTreeMap<u64, ValueFile>,
 }
 
-impl LooseValues {
+impl SalvageReader {
     pub(crate) fn of(generation: &Path) -> Self {
         let reader =
             ValueReader::new(generation.join(super::DIR), Default::default(), Access::Read);
