@@ -220,7 +220,8 @@ impl<'a> StateBuilder<'a> {
         Ok(())
     }
 
-    /// Adds the tables and the [marker](crate::Reader::etcd_marker). The state is on disk when this returns.
+    /// Adds the tables and the [marker](crate::Reader::etcd_marker). The state is on disk when this
+    /// returns.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::add`].

@@ -1,7 +1,7 @@
 //! The store of one member: the raft log, and the state built by applying the log. Raft drives
-//! `Store`, the only writer; any number of `Reader`s serve reads and watches, and `StoreMaintenance`
-//! maintains the files. This crate opens no socket, makes no decision by the clock and does not depend
-//! on the consensus library.
+//! `Store`, the only writer; any number of `Reader`s serve reads and watches, and
+//! `StoreMaintenance` maintains the files. This crate opens no socket, makes no decision by the
+//! clock and does not depend on the consensus library.
 //!
 //! The modules are listed from the lowest layer up. A module imports only modules listed before it:
 //! - `base`: the types, options and errors that all other modules use.

@@ -101,7 +101,8 @@ fn read_blocks(
                 wanted = READ_BYTES.min(2 * wanted);
             }
             Err(error) if !is_bad_block(&error) => return Err(error),
-            // A long read may fail as a whole, so only a read of one block proves which block is bad.
+            // A long read may fail as a whole, so only a read of one block proves which block is
+            // bad.
             Err(_) if wanted > BLOCK_BYTES as usize => wanted = BLOCK_BYTES as usize,
             Err(_) => {
                 offset = (offset + 1).next_multiple_of(BLOCK_BYTES);

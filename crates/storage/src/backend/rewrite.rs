@@ -111,8 +111,8 @@ impl CatchUpRounds {
         Self { revision: old.revision(), rounds_left: ROUNDS }
     }
 
-    /// Calls [`RewriteSource::write_pending`], unless all rounds are used up. Returns false if the rewrite
-    /// should be cancelled.
+    /// Calls [`RewriteSource::write_pending`], unless all rounds are used up. Returns false if the
+    /// rewrite should be cancelled.
     fn write_pending(
         &mut self,
         old: &mut dyn RewriteSource,

@@ -1,8 +1,8 @@
 //! Failpoints: named places in the code where a test can crash or delay the process. They use the
 //! names and the terms of etcd's failpoints (gofail), so that etcd's robustness suite can control
 //! them. They exist only with the cargo feature `failpoints`; without it these functions are empty.
-//! All crates use this module; the HTTP endpoint is in `kelson_server`. docs/internals/TESTING.md describes
-//! each failpoint.
+//! All crates use this module; the HTTP endpoint is in `kelson_server`. docs/internals/TESTING.md
+//! describes each failpoint.
 
 /// Marks a failpoint: ends the process or sleeps on this thread, if a test has armed it.
 #[cfg(not(feature = "failpoints"))]

@@ -119,8 +119,8 @@ impl From<Fatal> for std::io::Error {
     }
 }
 
-/// A point in the history of a store. Leases, users and roles also change between two revisions, so a
-/// revision alone is not enough.
+/// A point in the history of a store. Leases, users and roles also change between two revisions, so
+/// a revision alone is not enough.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Position {
     /// The store revision.

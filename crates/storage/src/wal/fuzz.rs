@@ -1,7 +1,7 @@
 //! Body of the fuzz target `log_segment`, which opens arbitrary bytes as a log.
 //!
-//! It checks that no input makes the log panic, and that a log which opens once opens again with the
-//! same contents.
+//! It checks that no input makes the log panic, and that a log which opens once opens again with
+//! the same contents.
 
 use std::path::Path;
 use std::sync::Arc;

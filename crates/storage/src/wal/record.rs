@@ -1,7 +1,8 @@
 //! Encodes, decodes and checks log records.
 //!
 //! All functions work on byte slices, without I/O, and invalid input never makes them panic.
-//! docs/internals/STORAGE_FORMAT.md describes the layout, and tests/log_format.rs fixes it with golden bytes.
+//! docs/internals/STORAGE_FORMAT.md describes the layout, and tests/storage/log_format.rs fixes it
+//! with golden bytes.
 
 use crate::base::types::LogId;
 

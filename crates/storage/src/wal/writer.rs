@@ -295,8 +295,8 @@ impl LogWriter {
         self.buffer.shrink_to(BATCH_BYTES_MAX / 2);
     }
 
-    /// If the buffer reaches into a new page, adds zeros up to the end of that page. The kernel would
-    /// otherwise first read the page from the disk.
+    /// If the buffer reaches into a new page, adds zeros up to the end of that page. The kernel
+    /// would otherwise first read the page from the disk.
     fn pad_buffer(&mut self) {
         let start = self.active.position;
         let end = (start + self.buffer.len() as u64).next_multiple_of(PAGE_BYTES);

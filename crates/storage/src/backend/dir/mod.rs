@@ -93,8 +93,8 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// Locks a directory that has an identity file, and changes nothing in it. With [`Access::Write`], call
-    /// [`Self::claim`] before the first write.
+    /// Locks a directory that has an identity file, and changes nothing in it. With
+    /// [`Access::Write`], call [`Self::claim`] before the first write.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::open`], and `NoMember` if the directory has no member.
@@ -177,7 +177,8 @@ impl DataDir {
     /// cannot be proven.
     pub fn is_displaced(&self) -> bool {
         let is_named = self.lock.get().map(|lock| names_file(&self.lock_path, lock));
-        // A bind mount follows its source, so inside a container only the mount table shows a move on the host.
+        // A bind mount follows its source, so inside a container only the mount table shows a move
+        // on the host.
         let has_moved = |before: &String| {
             before != "/" && mount_root(&self.member_dir).is_some_and(|now| now != *before)
         };

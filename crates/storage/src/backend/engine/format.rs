@@ -1,8 +1,9 @@
-//! Decodes the files of sled 1.0.0-alpha.124. sled rewrites its metadata whenever it opens a database, and
-//! has no read-only mode, so a reader that must change nothing cannot use sled itself.
+//! Decodes the files of sled 1.0.0-alpha.124. sled rewrites its metadata whenever it opens a
+//! database, and has no read-only mode, so a reader that must change nothing cannot use sled
+//! itself.
 //!
-//! - `metadata/` has a snapshot and logs. Each file is a sequence of frames, and each frame is a compressed
-//!   list of records that say where a leaf is stored.
+//! - `metadata/` has a snapshot and logs. Each file is a sequence of frames, and each frame is a
+//!   compressed list of records that say where a leaf is stored.
 //! - `slabs/N` is an array of slots of N bytes. A slot holds one compressed leaf.
 //!
 //! Frames and slots end with a CRC-32. The checksum can also locate a single flipped bit, which
@@ -52,7 +53,8 @@ pub(super) struct Leaf {
     pub(super) version: u64,
 }
 
-/// The slot size of a slab: four sizes for each power of two up to 64 KiB, and about two above that.
+/// The slot size of a slab: four sizes for each power of two up to 64 KiB, and about two above
+/// that.
 fn slot_bytes(slab: u8) -> Option<u64> {
     Some(match u64::from(slab) {
         slab @ ..=40 => (4 + slab % 4) << (4 + slab / 4),
@@ -112,7 +114,8 @@ pub(super) fn frames(mut file: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || frame_at(file).inspect(|frame| file = &file[frame.len()..]))
 }
 
-/// Returns the file without its damage: single flipped bits are corrected, and other invalid bytes are left out.
+/// Returns the file without its damage: single flipped bits are corrected, and other invalid bytes
+/// are left out.
 pub(super) fn mend_frames(mut file: &[u8]) -> Vec<u8> {
     let mut mended = Vec::with_capacity(file.len());
     while let Some(head) = head_of(file) {

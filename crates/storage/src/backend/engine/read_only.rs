@@ -1,5 +1,5 @@
-//! A [`Backend`] that reads sled's files and never changes them. Writes stay in memory, so a tool can apply
-//! the log to the state of a stopped member, also on a read-only mount.
+//! A [`Backend`] that reads sled's files and never changes them. Writes stay in memory, so a tool
+//! can apply the log to the state of a stopped member, also on a read-only mount.
 //!
 //! This backend returns the same pairs as sled would. On damage that would make sled panic or loop
 //! forever, it returns an error.
@@ -220,8 +220,8 @@ fn lock_shared(dir: &Path) -> Result<File, EngineError> {
     }
 }
 
-/// Checks the files that sled needs besides the metadata and the leaves. Slabs may be missing, because some
-/// tools do not copy empty files.
+/// Checks the files that sled needs besides the metadata and the leaves. Slabs may be missing,
+/// because some tools do not copy empty files.
 fn check_files(database: &Path) -> Result<(), EngineError> {
     let settings = database.join("durability_cookie");
     if !format::is_intact(&fs::read(&settings).map_err(|error| unread(&settings, &error))?) {

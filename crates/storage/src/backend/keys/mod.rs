@@ -56,8 +56,8 @@ pub(super) const INSTALLED: &[u8] = b"minstalled";
 const AUTH_ENABLED: &[u8] = b"mauth_enabled";
 const AUTH_REVISION: &[u8] = b"mauth_revision";
 
-/// Version of the format that this module defines. A state with a higher version is not opened. Version 1 had
-/// no hash chain, version 2 no users and roles, version 3 no value files.
+/// Version of the format that this module defines. A state with a higher version is not opened.
+/// Version 1 had no hash chain, version 2 no users and roles, version 3 no value files.
 pub(crate) const SCHEMA_VERSION: u32 = 4;
 /// The format version of a checkpoint that is made while a log entry is only partly written. Such a
 /// checkpoint needs its own version, because earlier releases would mistake it for damage. The next

@@ -1,4 +1,5 @@
-//! Ends the process after an error of the database, because the state on disk may not match the log.
+//! Ends the process after an error of the database, because the state on disk may not match the
+//! log.
 
 use std::path::Path;
 use std::sync::OnceLock;

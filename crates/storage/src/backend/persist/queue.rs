@@ -167,7 +167,8 @@ impl Queue {
         (!is_awaited && Instant::now() < until).then_some(until)
     }
 
-    /// Takes the deltas for the next write: whole entries, or the first part of one. Empty if there are none.
+    /// Takes the deltas for the next write: whole entries, or the first part of one. Empty if there
+    /// are none.
     pub(super) fn take_deltas(&mut self) -> Vec<Delta> {
         // The tables are read between two writes, so a write must not include deltas that were
         // pushed after a pending request for the tables.

@@ -235,8 +235,8 @@ impl Files {
     }
 
     /// Returns the value file with the lowest share of live data among the files that are worth
-    /// collecting, ignoring the files in `uncollectable`. A file is worth collecting if moving its values
-    /// frees more than it writes, or if all files together hold too much garbage.
+    /// collecting, ignoring the files in `uncollectable`. A file is worth collecting if moving its
+    /// values frees more than it writes, or if all files together hold too much garbage.
     pub(super) fn sparsest(&self, uncollectable: &BTreeSet<u64>, is_full: bool) -> Option<u64> {
         let part = if is_full { WASTE_PART_IF_FULL } else { WASTE_PART };
         // Do not count the dictionary as garbage, because the file that receives the moved values

@@ -71,7 +71,8 @@ impl<D: DurableLog> StateWriter<D> {
         let cache_bytes = state_dir.cache_bytes;
         let dir = self.shared.generation_dir.lock().clone();
         let Some(dir) = dir else { return Ok(()) };
-        // sled writes all its metadata again when it opens a database, and cannot recover from a full disk.
+        // sled writes all its metadata again when it opens a database, and cannot recover from a
+        // full disk.
         let metadata_bytes = self.shared.footprint.lock().leaves * METADATA_BYTES_PER_LEAF;
         if disk_space::free_bytes(&dir) < self.needed_bytes() + metadata_bytes {
             return Ok(());
