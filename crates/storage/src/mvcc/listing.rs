@@ -12,7 +12,7 @@ use kelson_api::{Error, Message};
 use prost::length_delimiter_len;
 
 use super::compact::RevisionPin;
-use super::range::{self, range, range_within};
+use super::range::{self, range_within};
 use super::reader::{Reader, client_error};
 use super::span::KeySpan;
 use super::state::{RequestError, State, count};
@@ -70,11 +70,11 @@ impl Reader {
     /// [`Listing`].
     ///
     /// # Errors
-    /// As `range`.
+    /// As `range`. Also `RequestTooLarge` if the rows of a sort need more than half of the memory for keys.
     pub fn list(&self, request: &RangeRequest, room: usize) -> Result<(ListedRange, i64), Error> {
         count(&self.state.counters.ranges, 1);
         self.at_newest(request.revision, |current| {
-            list(&self.state, request, current, &mut { room })
+            list(&self.state, request, current, &mut Room::new(&self.state, room))
         })
     }
 
@@ -96,7 +96,7 @@ impl Reader {
             branch.count_read(state, request);
             let mut responses = Vec::new();
             let mut listings = Vec::new();
-            let mut room = room;
+            let mut room = Room::new(state, room);
             for operation in branch.operations(request) {
                 let Some(Request::RequestRange(range)) = &operation.request else { continue };
                 count(&state.counters.ranges, 1);
@@ -110,16 +110,32 @@ impl Reader {
     }
 }
 
+/// The bytes of rows that one response may still hold in memory.
+struct Room {
+    /// Further ranges in key order become listings.
+    in_key_order: usize,
+    /// Further ranges in another order are refused, because a sort needs all its rows at once.
+    sorted: usize,
+}
+
+impl Room {
+    fn new(state: &State, in_key_order: usize) -> Self {
+        let sorted = usize::try_from(state.memory.keys_max / 2).unwrap_or(0);
+        Self { in_key_order, sorted }
+    }
+}
+
 fn list(
     state: &Arc<State>,
     request: &RangeRequest,
     current: i64,
-    room: &mut usize,
+    room: &mut Room,
 ) -> Result<ListedRange, RequestError> {
     if !Listing::is_possible(request) {
-        return Ok((range(state, request, current)?, None));
+        let whole = range_within(state, request, current, &mut room.sorted)?;
+        return Ok((whole.ok_or(Error::RequestTooLarge)?, None));
     }
-    if let Some(whole) = range_within(state, request, current, room)? {
+    if let Some(whole) = range_within(state, request, current, &mut room.in_key_order)? {
         return Ok((whole, None));
     }
     let revision = range::revision_to_read(state, request, current)?;

@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::compare::CompareTarget;
-use kelson_api::etcdserverpb::range_request::SortTarget;
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::{RangeRequest, TxnRequest};
 
@@ -55,9 +54,7 @@ impl Reader {
             return (0, 0);
         }
         let index = self.state.index.read();
-        // A sort by value holds all values before the limit applies.
-        let is_by_value = request.sort_target == SortTarget::Value as i32;
-        let limit = u64::try_from(request.limit).ok().filter(|limit| *limit > 0 && !is_by_value);
+        let limit = u64::try_from(request.limit).ok().filter(|limit| *limit > 0);
         let span = KeySpan::new(&request.key, &request.range_end);
         let keys = index.count(&span).min(limit.unwrap_or(u64::MAX));
         let bounds = span.bounds(None).filter(|_| range::needs_values(request));

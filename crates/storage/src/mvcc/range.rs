@@ -12,7 +12,7 @@ use super::span::KeySpan;
 use super::state::{RequestError, State};
 use super::walk::{FoundRow, KeyWalk, STEP, count_keys, find, find_row, resolve_all};
 
-/// About the most that is read from disk at once. Unit: bytes.
+/// The approximate maximum size of one batch of reads from disk. Unit: bytes.
 pub(super) const READ_BYTES: usize = 1 << 20;
 
 /// Answers a request. `current` is the newest revision that the caller may see.
@@ -25,7 +25,7 @@ pub(crate) fn range(
     Ok(response.expect("no range has that many bytes"))
 }
 
-/// As [`range`], but gives up before it reads more bytes of rows than `room`, which it reduces.
+/// As [`range`], but returns `None` if the rows need more than `room` bytes. Reduces `room` by their size.
 pub(super) fn range_within(
     state: &State,
     request: &RangeRequest,
@@ -43,12 +43,14 @@ pub(super) fn range_within(
     let is_limited_before_sort =
         !has_filters(request) && request.sort_order == SortOrder::None as i32;
     let reads_all = limit == 0 || !(is_limited_before_sort || is_key_order(request));
-    let wanted = if reads_all { usize::MAX } else { limit.saturating_add(1) };
+    // One row beyond the limit shows whether there are more.
+    let kept = if limit == 0 { usize::MAX } else { limit.saturating_add(1) };
+    let wanted = if reads_all { usize::MAX } else { kept };
     // If the limit comes after a sort, most values are not needed.
     let defers_values = reads_all && limit > 0 && request.sort_target != SortTarget::Value as i32;
     let fields = defers_values.then(|| RangeRequest { keys_only: true, ..request.clone() });
     let first = fields.as_ref().unwrap_or(request);
-    let collected = collect(state, first, span.clone(), revision, wanted, room)?;
+    let collected = collect(state, first, span.clone(), revision, wanted, kept, room)?;
     let Some(Collected { mut kvs, key_count }) = collected else { return Ok(None) };
     let count = match key_count {
         Some(count) => count,
@@ -62,6 +64,9 @@ pub(super) fn range_within(
     if defers_values && !request.keys_only {
         for kv in &mut kvs {
             *kv = find(state, &kv.key, revision)?.unwrap_or_default();
+            if !is_key_order(request) && !take(room, kv.value.len()) {
+                return Ok(None);
+            }
         }
     }
     kvs.iter_mut().for_each(|kv| clear_unrequested(request, kv));
@@ -89,13 +94,15 @@ struct Collected {
     key_count: Option<i64>,
 }
 
-/// Reads up to `wanted` rows that pass the filters; `None` if they exceed `room`.
+/// Reads up to `wanted` rows that pass the filters; `None` if they exceed `room`. Rows that cannot be among the
+/// first `kept` in the requested order are dropped along the way, so memory depends on the limit and not on the range.
 fn collect(
     state: &State,
     request: &RangeRequest,
     span: KeySpan,
     revision: i64,
     wanted: usize,
+    kept: usize,
     room: &mut usize,
 ) -> Result<Option<Collected>, RequestError> {
     let mut kvs = Vec::new();
@@ -113,16 +120,37 @@ fn collect(
             return Ok(Some(Collected { kvs, key_count: None }));
         }
         walk.step_within(state, wanted - kvs.len(), READ_BYTES, &mut found)?;
-        let Some(left) =
-            room.checked_sub(found.iter().map(|row| row.cost(needs_values(request))).sum())
-        else {
-            return Ok(None);
-        };
-        *room = left;
         key_count += i64::try_from(found.len()).expect("one step");
+        if is_key_order(request) {
+            if !take(room, found.iter().map(|row| row.cost(needs_values(request))).sum()) {
+                return Ok(None);
+            }
+            resolve(state, request, revision, found.drain(..), &mut kvs)?;
+            continue;
+        }
+        let before = kvs.len();
         resolve(state, request, revision, found.drain(..), &mut kvs)?;
+        if !take(room, memory(&kvs[before..])) {
+            return Ok(None);
+        }
+        // Sorting only after the rows have grown by half keeps the total time at O(n log kept).
+        if kvs.len() > kept.saturating_add(kept / 2) {
+            sort(request, &mut kvs);
+            *room += memory(&kvs[kept..]);
+            kvs.truncate(kept);
+        }
     }
     Ok(Some(Collected { kvs, key_count: Some(key_count) }))
+}
+
+/// Reduces `room` by `bytes`. Returns false, and changes nothing, if `room` is smaller.
+fn take(room: &mut usize, bytes: usize) -> bool {
+    room.checked_sub(bytes).map(|left| *room = left).is_some()
+}
+
+/// The memory of rows that are held for a sort. Unit: bytes.
+fn memory(kvs: &[KeyValue]) -> usize {
+    kvs.iter().map(|kv| size_of::<KeyValue>() + kv.key.len() + kv.value.len()).sum()
 }
 
 /// Adds found rows that pass the filters to `kvs`. Values that are only on disk are read together.
@@ -148,7 +176,7 @@ pub(crate) fn resolve(
     Ok(())
 }
 
-/// Whether a row passes the filters, as far as the index can tell.
+/// Returns false if the index alone shows that a row does not pass the filters.
 pub(super) fn may_pass(request: &RangeRequest, row: &FoundRow) -> bool {
     !has_filters(request) || row.without_value().is_none_or(|kv| passes_filters(request, &kv))
 }
@@ -158,8 +186,8 @@ pub(crate) fn needs_values(request: &RangeRequest) -> bool {
     !request.keys_only || request.sort_target == SortTarget::Value as i32
 }
 
-/// Clears the value for a request with `keys_only`. The lease stays, as in etcd 3.4 to 3.6: programs tell held
-/// locks by it.
+/// Clears the value for a request with `keys_only`. The lease stays, as in etcd 3.4 to 3.6: programs use the
+/// lease to recognize held locks.
 pub(crate) fn clear_unrequested(request: &RangeRequest, kv: &mut KeyValue) {
     if request.keys_only {
         kv.value.clear();
