@@ -1,5 +1,6 @@
-//! The formats in which kube-apiserver stores its objects. Only commands and restores use this
-//! crate; a member treats all values as bytes. The crate contains no schemas. The few field numbers
+//! The formats in which kube-apiserver stores its objects. Commands and restores use this crate. A
+//! member treats all values as bytes, except while its store is full.
+//! The crate contains no schemas. The few field numbers
 //! that it uses come from the `generated.proto` files of Kubernetes.
 //!
 //! Each module uses only those above it in this list:
@@ -13,6 +14,7 @@
 //! - `object`: the fields of an object that an undo needs.
 //! - `fields`: all fields of an object, as lines for a diff.
 //! - `edit`: the values that an undo modifies before it writes them.
+//! - `vital`: the writes that a full store still accepts.
 
 mod document;
 mod edit;
@@ -22,6 +24,7 @@ mod kinds;
 mod object;
 mod resources;
 mod stored;
+mod vital;
 
 pub use edit::{LeaderLease, differs_in_intent, restarted, reverted, with_node_ports};
 pub use fields::{EMPTY, fields};
@@ -30,3 +33,4 @@ pub use kinds::Owner;
 pub use object::{Address, Object, Stage, Value};
 pub use resources::{DEFINITIONS, Resource, Resources, built_in_plural};
 pub use stored::encryption_key;
+pub use vital::is_vital_write;

@@ -51,6 +51,7 @@ pub use base::types::{
     Rules, Sizes, Stats,
 };
 pub use build::Imported;
+pub use mvcc::alarms::{NOSPACE_WITH_RESERVE, public_alarm};
 pub use mvcc::changed::PreviousRows;
 pub use mvcc::compact::RevisionPin;
 pub use mvcc::costs::put_memory;

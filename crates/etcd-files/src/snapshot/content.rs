@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use kelson_api::Message;
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::hooks::{Tables, encode_lease, revision_bytes};
-use kelson_storage::{LeaseRow, RevisionKey};
+use kelson_storage::{LeaseRow, RevisionKey, public_alarm};
 
 use crate::names::{OF_USER_OR_ROLE, in_fields, unescape};
 
@@ -35,7 +35,8 @@ impl Buckets {
             let id = lease.id.to_be_bytes().to_vec();
             (id, encode_lease(&LeaseRow { remaining_ttl: 0, ..*lease }))
         });
-        let alarms = tables.alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new()));
+        let alarms =
+            tables.alarms.iter().map(|alarm| (public_alarm(*alarm).encode_to_vec(), Vec::new()));
         let members = tables.members.iter().map(|member| (hex(member.id), member_json(member)));
         let removed = tables.removed.iter().map(|id| (hex(*id), b"removed".to_vec()));
         let version = tables.cluster_version.iter();

@@ -106,10 +106,10 @@ fn check_alarms(state: &State, op: &Op) -> Result<(), Error> {
         _ => return Ok(()),
     };
     let cluster = state.cluster.read();
-    if cluster.has_alarm(AlarmType::Corrupt) {
+    if cluster.has_alarm(AlarmType::Corrupt as i32) {
         return Err(Error::Corrupt);
     }
-    if needs_space && cluster.has_alarm(AlarmType::Nospace) {
+    if needs_space && cluster.has_alarm(AlarmType::Nospace as i32) {
         return Err(Error::NoSpace);
     }
     Ok(())

@@ -2,7 +2,9 @@
 //! is a single writer. Each reader works at a fixed revision, and waits at most for one small step
 //! of the writer.
 
+pub(crate) mod alarms;
 pub(crate) mod apply;
+mod apply_cost;
 pub(crate) mod auth;
 mod blocks;
 pub(crate) mod cache;

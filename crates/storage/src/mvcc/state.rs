@@ -12,6 +12,7 @@ use kelson_api::etcdserverpb::{AlarmMember, AlarmType, Member};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
+use super::alarms::public_alarm;
 use super::auth::Auth;
 use super::auth::tokens::Tokens;
 use super::feed::Feed;
@@ -173,15 +174,21 @@ pub(crate) struct ClusterState {
 }
 
 impl ClusterState {
-    /// Returns the active alarms of one type, or all active alarms for the type NONE.
+    /// Returns the active alarms of one type as clients see them, or all of them for the type NONE.
     pub(crate) fn alarms(&self, kind: i32) -> Vec<AlarmMember> {
-        let all = self.alarms.iter();
+        let all = self.stored_alarms().map(public_alarm).map(|it| (it.alarm, it.member_id));
         let wanted = all.filter(|(alarm, _)| kind == AlarmType::None as i32 || *alarm == kind);
-        wanted.map(|&(alarm, member_id)| AlarmMember { member_id, alarm }).collect()
+        let distinct = BTreeSet::from_iter(wanted).into_iter();
+        distinct.map(|(alarm, member_id)| AlarmMember { member_id, alarm }).collect()
     }
 
-    pub(crate) fn has_alarm(&self, kind: AlarmType) -> bool {
-        self.alarms.range((kind as i32, 0)..=(kind as i32, u64::MAX)).next().is_some()
+    pub(crate) fn stored_alarms(&self) -> impl Iterator<Item = AlarmMember> {
+        self.alarms.iter().map(|&(alarm, member_id)| AlarmMember { member_id, alarm })
+    }
+
+    /// Whether any member has an alarm of this stored type.
+    pub(crate) fn has_alarm(&self, kind: i32) -> bool {
+        self.alarms.range((kind, 0)..=(kind, u64::MAX)).next().is_some()
     }
 
     /// See [`Reader::etcd_members`](crate::Reader::etcd_members).

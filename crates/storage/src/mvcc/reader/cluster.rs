@@ -7,7 +7,18 @@ use super::Reader;
 use crate::base::types::{BACKUPS_MARK, ETCD_MARK, LogId, RESTORE_MARK};
 
 impl Reader {
-    /// All active alarms.
+    /// All active alarms with their stored types, which include
+    /// [`NOSPACE_WITH_RESERVE`](crate::NOSPACE_WITH_RESERVE).
+    pub fn stored_alarms(&self) -> Vec<AlarmMember> {
+        self.state.cluster.read().stored_alarms().collect()
+    }
+
+    /// Whether any member has an alarm of this stored type.
+    pub fn has_alarm(&self, kind: i32) -> bool {
+        self.state.cluster.read().has_alarm(kind)
+    }
+
+    /// All active alarms, as clients see them.
     pub fn alarms(&self) -> Vec<AlarmMember> {
         self.state.cluster.read().alarms(AlarmType::None as i32)
     }
