@@ -4,6 +4,7 @@
 //! Each module uses only those above it in this list:
 //!
 //! - `core`: shared definitions: openraft's types, their encoding, settings and errors.
+//! - `fair`: the queue and the admission rule with which connections share a resource.
 //! - `hooks`: the extension points for a migration from etcd.
 //! - `admission`: the rule that refuses members that lost data or predate a restore.
 //! - `peers`: the other members: their URLs, their identities and the connections to them.
@@ -26,6 +27,7 @@
 
 mod admission;
 mod core;
+pub mod fair;
 pub mod hooks;
 pub mod internals;
 mod membership;

@@ -23,6 +23,8 @@ pub(crate) const ELECTION: &str = "election";
 pub const CRASH: &str = "crash";
 /// The code of a change of users or roles. Only root sees these.
 pub const USERS: &str = "users";
+/// The code of a client whose calls are delayed or refused. Only root sees these.
+pub const LIMITED: &str = "limited";
 /// The code of any other start.
 pub const START: &str = "start";
 /// The code of an orderly end.

@@ -121,6 +121,8 @@ pub struct State {
     /// Size of all retained revisions without compression. Earlier versions do not tell it.
     pub unpacked_bytes: Option<i64>,
     pub quota_bytes: i64,
+    /// The quota has no room for another write. Versions up to 0.4.0 do not report this.
+    pub is_quota_full: bool,
     /// Its `--quota-backend-bytes`; 0 = none is given.
     pub quota_flag: Option<i64>,
     pub memory_bytes: u64,
@@ -239,6 +241,33 @@ pub struct Load {
     pub stalls: Vec<Stall>,
     pub clients: Vec<Client>,
     pub cuts: Vec<Cut>,
+    /// The clients that have written the most bytes in the last five minutes, the largest first.
+    pub writers: Vec<Writer>,
+    pub limited: Vec<Limited>,
+}
+
+/// The writes of one client to one prefix.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Writer {
+    pub client: String,
+    pub prefix: String,
+    pub bytes: u64,
+}
+
+/// The calls of one client on one prefix that a member has delayed or refused.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Limited {
+    pub client: String,
+    pub prefix: String,
+    /// `delayed` or `refused`.
+    pub outcome: String,
+    /// `throughput`, `read threads`, `memory` or `space`.
+    pub resource: String,
+    pub calls: u64,
+    /// The time since the last of these calls.
+    pub seconds_ago: u64,
 }
 
 /// Calls of one client with one method and kind of key.

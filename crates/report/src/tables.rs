@@ -252,7 +252,7 @@ fn of_members<T>(
     Table { view: "load", title, columns, rows }
 }
 
-fn load(report: &Report) -> [Table; 4] {
+fn load(report: &Report) -> [Table; 6] {
     let columns = &["Request", "Calls", "Now/s", "Failed", "Mean", "Sent", "Client", "Member"];
     let frequent = of_members(
         report,
@@ -327,5 +327,28 @@ fn load(report: &Report) -> [Table; 4] {
             ]
         },
     );
-    [frequent, slowest, stalls, clients]
+    let writers = of_members(
+        report,
+        "Largest writers of the last five minutes",
+        &["Prefix", "Written", "Client", "Member"],
+        |load| &load.writers,
+        |row| vec![text(&row.prefix), bytes(row.bytes as f64), text(&row.client)],
+    );
+    let limited = of_members(
+        report,
+        "Delayed and refused requests",
+        &["Prefix", "Calls", "Outcome", "Lack of", "Ago", "Client", "Member"],
+        |load| &load.limited,
+        |row| {
+            vec![
+                text(&row.prefix),
+                number(row.calls as f64),
+                text(&row.outcome),
+                text(&row.resource),
+                time(row.seconds_ago as f64 * 1e3),
+                text(&row.client),
+            ]
+        },
+    );
+    [frequent, slowest, stalls, clients, writers, limited]
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kelson_report::events::{CRASH, Event, RESTORE, START, keep, read_file, write_file};
-pub(crate) use kelson_report::events::{STOP, USERS, unix_ms};
+pub(crate) use kelson_report::events::{LIMITED, STOP, USERS, unix_ms};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::Notify;

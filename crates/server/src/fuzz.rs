@@ -17,7 +17,7 @@ use crate::auth::authenticator;
 use crate::gateway::values::JsonSplitter;
 use crate::gateway::{json, read, routes};
 use crate::services::validate;
-use crate::space::quota;
+use crate::space::cost;
 
 /// Decodes bytes as a request; the first byte selects its type. Returns the command that a member
 /// would propose for it, or `None` if the request is refused or only reads.
@@ -110,7 +110,7 @@ fn op(kind: u8, bytes: &[u8]) -> Option<Op> {
     Some(match kind {
         0 => {
             let request = PutRequest::decode(bytes).ok()?;
-            assert_ne!(quota::put_cost(&request, &|_| 0), quota::Cost::default());
+            assert_ne!(cost::put_cost(&request, &|_| 0), cost::Cost::default());
             validate::put(&request).ok()?;
             Op::Put(request)
         }
@@ -121,10 +121,10 @@ fn op(kind: u8, bytes: &[u8]) -> Option<Op> {
         }
         2 => {
             let request = TxnRequest::decode(bytes).ok()?;
-            let cost = quota::txn_cost(&request, &|_| 0);
+            let cost = cost::txn_cost(&request, &|_| 0);
             validate::txn(&request, Limits::default().max_txn_ops).ok()?;
             if validate::is_read_only(&request) {
-                assert_eq!(cost, quota::Cost::default(), "reading costs nothing");
+                assert_eq!(cost, cost::Cost::default(), "reading costs nothing");
                 return None;
             }
             Op::Txn(request)

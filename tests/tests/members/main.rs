@@ -14,6 +14,7 @@ mod slow {
     mod defaults;
     mod docs;
     mod failover;
+    pub(crate) mod floods;
     mod huge_revisions;
     mod plain_http;
     mod raises;

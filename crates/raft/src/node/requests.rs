@@ -1,4 +1,4 @@
-//! What the services for clients call: proposals and read barriers.
+//! The methods of a node that the services for clients call: proposals and read barriers.
 
 use kelson_api::Error;
 use kelson_api::command::AuthInfo;
@@ -8,7 +8,8 @@ use kelson_storage::Outcome;
 use super::Node;
 use crate::core::ids::Term;
 use crate::core::propose_error::ProposeError;
-use crate::requests::proposer::Urgency;
+use crate::fair::Flow;
+use crate::requests::proposer::Source;
 use crate::storage::waiters::ProposalTimes;
 
 impl Node {
@@ -22,41 +23,34 @@ impl Node {
     /// If the future is dropped while the command is queued, the command is not proposed. After
     /// that its outcome is unknown.
     pub async fn propose(&self, op: Op) -> Result<Outcome, ProposeError> {
-        Ok(self.inner.proposer.propose(None, op, Urgency::Normal).await?.0)
+        Ok(self.inner.proposer.propose(Source::default(), op).await?.0)
     }
 
-    /// Like [`Node::propose`], on behalf of a client. The client's permissions are checked when the
-    /// command is applied.
+    /// Like [`Node::propose`], on behalf of a client whose connection is `flow`. The client's permissions
+    /// are checked when the command is applied. Also returns how long each phase of the command took.
     ///
     /// # Errors
     /// As [`Node::propose`]. A denied permission is an error inside the outcome.
     ///
     /// # Cancel safety
     /// As [`Node::propose`].
-    pub async fn propose_for(&self, auth_info: AuthInfo, op: Op) -> Result<Outcome, ProposeError> {
-        Ok(self.inner.proposer.propose(Some(auth_info), op, Urgency::Normal).await?.0)
-    }
-
-    /// Like [`Node::propose_for`], and also tells where the time went. `is_urgent` has the effect of
-    /// [`Node::propose_urgent`].
-    pub async fn propose_timed(
+    pub async fn propose_for(
         &self,
         auth_info: AuthInfo,
+        flow: Flow,
         op: Op,
-        is_urgent: bool,
     ) -> Result<(Outcome, ProposalTimes), ProposeError> {
-        let urgency = if is_urgent { Urgency::Urgent } else { Urgency::Normal };
-        self.inner.proposer.propose(Some(auth_info), op, urgency).await
+        let apply_cost = self.inner.reader.apply_cost(&op);
+        let source = Source { auth_info: Some(auth_info), flow, apply_cost };
+        self.inner.proposer.propose(source, op).await
     }
 
-    /// Like [`Node::propose`], but ahead of queued client commands and with twice their limit on
-    /// committed entries that are not yet applied. Commands that free resources use it, such as
-    /// lease revocations and compactions.
-    pub async fn propose_urgent(&self, op: Op) -> Result<Outcome, ProposeError> {
-        Ok(self.inner.proposer.propose(None, op, Urgency::Urgent).await?.0)
+    /// Whether the commands of a connection wait because its client sends more than its share.
+    pub fn is_backlogged(&self, flow: Flow) -> bool {
+        self.inner.proposer.is_backlogged(flow)
     }
 
-    /// Like [`Node::propose_urgent`], but only while this member leads `term`; the command is never
+    /// Like [`Node::propose`], but only while this member leads `term`; the command is never
     /// forwarded to another leader. For decisions based on the leader's own clock, such as lease
     /// expiry: a leader that has been deposed without noticing must not have them carried out.
     ///

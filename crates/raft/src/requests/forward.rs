@@ -25,20 +25,21 @@ use crate::requests::repeats::{BatchNumber, Numbering, Unsettled};
 /// for `Applied`.
 pub(crate) const NO_SPACE: &str = "kelson-no-space";
 
-/// Metadata key in the reply to a forwarded batch: every copy of it gets this answer. Without it, as from
-/// release 0.3, a refusal says nothing about other copies.
+/// Metadata key in the reply to a forwarded batch: every copy of the batch gets this reply. Release 0.3
+/// does not send the key, so its refusal says nothing about other copies.
 pub(crate) const FINAL: &str = "kelson-final";
 
 /// The condition under which a batch may enter the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Binding {
-    /// Only in this term.
+    /// The batch may be appended only in this term.
     pub term: Term,
-    /// Only if the leader can tell that no other copy has entered it (`repeats`).
+    /// The batch is a retry. It may be appended only if the leader knows that no other copy was (see `repeats`).
     pub is_repeat: bool,
 }
 
-/// Puts the condition before a batch. No protobuf message begins with 0 or 1, so `unbind` can tell.
+/// Prepends the condition to an encoded batch. No protobuf message begins with the byte 0 or 1, so `unbind`
+/// can distinguish a batch with a condition from one without.
 pub fn bind(Binding { term, is_repeat }: Binding, batch: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(9 + batch.len());
     bytes.extend([u8::from(is_repeat)].into_iter().chain(term.0.to_be_bytes()));
@@ -101,12 +102,13 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// `process` is a random number.
+    /// `process` is a random number that distinguishes the batches of this process from those of earlier ones.
     pub(crate) fn new(peers: Peers, process: u64, timeout: Duration) -> Forwarder {
         Forwarder { peers, numbering: Numbering::new(process), timeout }
     }
 
-    /// The number for a batch from [`bind`]. `None` for a leader that runs etcd, which takes no such batch.
+    /// Assigns the next sequence number for a batch from [`bind`]. Returns `None` if the leader runs etcd,
+    /// which accepts no such batch.
     pub fn number_for(&self, leader: u64) -> Option<Unsettled> {
         self.peers.link_to_etcd(leader).is_none().then(|| self.numbering.next())
     }
@@ -140,7 +142,7 @@ impl Forwarder {
         match outcome {
             Ok(Outcome::Applied) => Ok(()),
             Ok(Outcome::NotLeader) | Err(NOT_LEADER) if is_proven => Err(NOT_LEADER),
-            // Its callers fail, so nothing is proposed again.
+            // The callers of the batch get an error, so nothing is proposed again.
             Ok(Outcome::Busy) if is_proven || is_first => {
                 let reason = if lacks_space { Error::NoSpace } else { Error::TooManyRequests };
                 Err(ProposeError::NotProposed(reason))
@@ -204,7 +206,7 @@ impl Forwarder {
 }
 
 /// The error of a membership change that the leader sent as a text. The text does not say whether
-/// the change may still be made. After one of these three it may be.
+/// the change may still be made, so the outcome is unknown after a timeout or a shutdown.
 fn error_of(text: &str) -> ProposeError {
     match Error::ALL.iter().copied().find(|error| error.text() == text) {
         Some(reason @ (Error::Timeout | Error::TimeoutLeaderFailure | Error::Stopped)) => {

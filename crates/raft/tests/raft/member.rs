@@ -51,7 +51,7 @@ async fn bootstrap_propose_read_restart() {
     assert_eq!(members[0].peer_ur_ls, ["http://localhost:2380"]);
 
     assert_eq!(revision_of(node.propose(put("a", "1")).await), 2);
-    assert_eq!(revision_of(node.propose_urgent(put("b", "2")).await), 3);
+    assert_eq!(revision_of(node.propose(put("b", "2")).await), 3);
     let barrier = node.read_barrier().await.expect("the only voter is a quorum");
     assert!(barrier >= node.status().committed_index);
     assert_eq!(get(&reader, "a").as_deref(), Some(&b"1"[..]));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{DAY, Findings};
-use crate::model::{Load, Prefix, Report};
+use crate::model::{Limited, Load, Prefix, Report, Writer};
 use crate::tables::{duration, size};
 
 /// Lists are a loop if they have lately returned their keys this many times, and this many bytes.
@@ -12,8 +12,44 @@ const LOOP_BYTES: u64 = 8 << 20;
 /// Writes to one group are a flood from this rate on, if they are events or soon fill the quota.
 const FLOOD_PER_SECOND: f64 = 50.0;
 const FILLS_WITHIN_SECONDS: f64 = 3600.0;
+/// A client is reported for this long after its last delayed or refused call.
+const LIMITED_SECONDS: u64 = 30;
+
+/// A sentence that names the client that has lately written the most. It is empty if no member reports a writer.
+pub(super) fn largest_writer(report: &Report) -> String {
+    let writers = report.states().flat_map(|(_, state)| &state.load.writers);
+    writers.max_by_key(|writer| writer.bytes).map_or_else(String::new, |writer| {
+        let Writer { client, prefix, bytes } = writer;
+        let bytes = size(*bytes as f64);
+        format!(
+            " In the last five minutes, {client} has written the most: {bytes} to \"{prefix}\"."
+        )
+    })
+}
 
 impl Findings {
+    pub(super) fn limited(&mut self, name: &str, load: &Load) {
+        // A lack of space hits every writer, and the finding about the alarm names the largest one.
+        let rows = load.limited.iter().filter(|row| row.resource != "space");
+        for row in rows.filter(|row| row.seconds_ago < LIMITED_SECONDS) {
+            let Limited { client, prefix, outcome, resource, calls, .. } = row;
+            let evidence = format!(
+                "{name} has {outcome} {calls} of its calls on \"{prefix}\" for lack of {resource}, because it \
+                 uses more than its share."
+            );
+            let fix = match resource.as_str() {
+                "memory" => {
+                    "Restart that program if it leaks watches or requests. Otherwise raise --memory-limit."
+                }
+                _ => {
+                    "Let that program send fewer requests at a time. `kelson top load` shows its requests."
+                }
+            };
+            let title = format!("Calls of {client} are {outcome}");
+            self.add(&format!("client-{outcome}"), false, title, evidence, fix);
+        }
+    }
+
     pub(super) fn lists(&mut self, report: &Report, name: &str, load: &Load) {
         let fix = "Let that program list once and then watch, or stop it. `kelson top load` shows its requests.";
         for lists in load

@@ -28,6 +28,7 @@ const REMARKS: &[&str] = &[
     "backup-keys",
     "backup-retention",
     "certificate",
+    "client-delayed",
     "clock",
     "damage",
     "failover",
@@ -65,7 +66,8 @@ pub fn find(report: &Report) -> Vec<Finding> {
     }
     for (name, state) in report.states() {
         found.past(name, state);
-        found.storage(name, state);
+        found.storage(report, name, state);
+        found.limited(name, &state.load);
         found.deadlines(name, state);
         found.lists(report, name, &state.load);
         found.streams(name, &state.load);
@@ -153,12 +155,13 @@ impl Findings {
                 member.and_then(|it| it.state.as_ref()).filter(|_| alarm == "NOSPACE")
             {
                 evidence += &room(state);
+                evidence += &clients::largest_writer(report);
             }
             self.add("alarm", true, format!("Member {name} has the alarm {alarm}"), evidence, &fix);
         }
     }
 
-    fn storage(&mut self, name: &str, state: &State) {
+    fn storage(&mut self, report: &Report, name: &str, state: &State) {
         let stops: u64 = state.history.iter().take(5).map(|second| second.processor_stops).sum();
         if state.sync_ms >= SLOW_SYNC_MS && stops >= MANY_STOPS {
             let sync = duration(state.sync_ms);
@@ -212,21 +215,23 @@ impl Findings {
         }
         if state.quota_bytes > 0 && state.database_bytes >= state.quota_bytes / 5 * 4 {
             let evidence = format!(
-                "It has {} of {}, which is {:.0} %.",
+                "It has {} of {}, which is {:.0} %.{}{}",
                 size(state.database_bytes as f64),
                 size(state.quota_bytes as f64),
-                100.0 * state.database_bytes as f64 / state.quota_bytes as f64
+                100.0 * state.database_bytes as f64 / state.quota_bytes as f64,
+                if state.is_quota_full { " Writes will be refused." } else { "" },
+                clients::largest_writer(report)
             );
             let fix = format!(
                 "Run `kelson compaction {}`, or raise --quota-backend-bytes. If you delete keys that \
                  `kelson top fill` shows, run `kelson doctor` again for a revision after the deletion.",
                 state.revision
             );
-            let is =
-                if state.database_bytes < state.quota_bytes { "is near" } else { "has reached" };
+            let is_reached = state.is_quota_full || state.database_bytes >= state.quota_bytes;
+            let is = if is_reached { "has reached" } else { "is near" };
             self.add(
                 "quota",
-                false,
+                state.is_quota_full,
                 format!("The database of {name} {is} its quota"),
                 evidence,
                 &fix,

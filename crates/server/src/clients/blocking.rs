@@ -1,42 +1,70 @@
 //! Runs work that may wait for the disk or needs much CPU time on separate threads, away from the
-//! workers that answer small requests.
+//! workers that answer small requests. Connections share the threads fairly by the time that their work takes.
 
-use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
 
+use kelson_raft::fair::{Capacity, FairQueue, Flow, Held, Ticket};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-/// Most long reads at a time. More would only compete for the CPU and hold more results in memory.
-/// Further callers wait, and leave the queue when their client disconnects.
-const RUNNING_MAX: usize = 8;
+use super::budget::ConnectionBudget;
 
-/// Runs closures on blocking threads, a limited number at a time.
+/// The maximum number of long reads that one connection runs at a time. More would only compete for the CPU
+/// and hold more results in memory. Further callers wait, and leave the queue when their client disconnects.
+const RUNNING_MAX: usize = 8;
+/// The minimum cost of a piece of work in the fair queue. Unit: microseconds.
+const COST_MIN: usize = 100;
+/// How many waiting items are examined for one that may start. The work of a modest connection is near the front.
+const CANDIDATES_MAX: usize = 64;
+
+type Work = Box<dyn FnOnce() + Send>;
+
+/// Runs closures on blocking threads, a limited number at a time. Clones share the threads.
 #[derive(Clone)]
 pub(crate) struct BlockingPool {
     queue: Arc<Mutex<Queue>>,
+    /// The connection that the work of this handle counts for; `None` = the member itself.
+    connection: Option<Arc<ConnectionBudget>>,
 }
 
-/// The threads take work from it without the help of its caller, who may be parked.
+/// The threads take work from this queue without the help of its caller, which may be parked by flow control.
 struct Queue {
-    /// By the number of arrival.
-    waiting: BTreeMap<u64, Box<dyn FnOnce() + Send>>,
-    arrivals: u64,
-    free_threads: usize,
+    waiting: FairQueue<Work>,
+    /// The flow of the work on each busy thread.
+    running: Vec<Flow>,
+    /// Work cannot be preempted, so a connection without running work may start a thread from the reserve.
+    threads: Capacity,
+}
+
+impl Queue {
+    /// Takes the next work that may start, and counts it as running.
+    fn start_next(&mut self) -> Option<(Flow, Work)> {
+        let may_start = |flow: Flow| {
+            let connection = self.running.iter().filter(|other| **other == flow).count();
+            let client = self.running.iter().filter(|other| other.client == flow.client).count();
+            self.threads.admits(self.running.len() + 1, Held { connection, client })
+        };
+        let (ticket, flow, _) =
+            self.waiting.iter().take(CANDIDATES_MAX).find(|(_, flow, _)| may_start(*flow))?;
+        self.running.push(flow);
+        Some((flow, self.waiting.take(ticket)?))
+    }
 }
 
 /// Removes work that has not started from the queue when it is dropped.
 struct Queued<'a> {
     pool: &'a BlockingPool,
-    number: u64,
+    ticket: Ticket,
 }
 
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
-        // What the work owns is dropped outside the lock.
-        let work = self.pool.queue.lock().waiting.remove(&self.number);
+        // The values that the work owns are dropped outside the lock.
+        let work = self.pool.queue.lock().waiting.cancel(self.ticket);
         drop(work);
     }
 }
@@ -46,10 +74,25 @@ impl BlockingPool {
         Self::with(RUNNING_MAX)
     }
 
-    /// Uses another limit than the one for reads.
+    /// Creates a pool in which one connection may use `running_max` threads, and all together twice as many.
     pub(crate) fn with(running_max: usize) -> Self {
-        let queue = Queue { waiting: BTreeMap::new(), arrivals: 0, free_threads: running_max };
-        Self { queue: Arc::new(Mutex::new(queue)) }
+        let threads = Capacity { common: running_max, reserve: running_max };
+        let queue = Queue { waiting: FairQueue::default(), running: Vec::new(), threads };
+        Self { queue: Arc::new(Mutex::new(queue)), connection: None }
+    }
+
+    /// Returns a handle whose work counts for a connection.
+    pub(crate) fn for_connection(&self, connection: &Arc<ConnectionBudget>) -> Self {
+        Self { queue: Arc::clone(&self.queue), connection: Some(Arc::clone(connection)) }
+    }
+
+    /// Whether work of this handle's connection is waiting for a thread.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.queue.lock().waiting.backlog(self.flow()).connection > 0
+    }
+
+    fn flow(&self) -> Flow {
+        self.connection.as_ref().map_or(Flow::MEMBER, |connection| connection.flow())
     }
 
     /// Runs `work` and returns its result.
@@ -66,38 +109,44 @@ impl BlockingPool {
         T: Send + 'static,
     {
         let (sender, result) = oneshot::channel();
-        let _queued = self.start(Box::new(move || drop(sender.send(work()))));
+        let connection = self.connection.clone();
+        let _queued = self.start(Box::new(move || {
+            let start = Instant::now();
+            let result = work();
+            if let Some(connection) = connection {
+                connection.read_micros.store(start.elapsed().as_micros() as usize, Relaxed);
+            }
+            drop(sender.send(result));
+        }));
         result.await.map_err(|_| {
             tracing::error!("a blocking read ended unexpectedly");
             Status::internal("read ended unexpectedly")
         })
     }
 
-    fn start(&self, work: Box<dyn FnOnce() + Send>) -> Queued<'_> {
+    fn start(&self, work: Work) -> Queued<'_> {
+        let cost = self.connection.as_ref().map_or(0, |it| it.read_micros.load(Relaxed));
         let mut queue = self.queue.lock();
-        queue.arrivals += 1;
-        let number = queue.arrivals;
-        queue.waiting.insert(number, work);
-        if queue.free_threads > 0 {
-            queue.free_threads -= 1;
-            drop(queue);
-            let pool = self.clone();
-            tokio::task::spawn_blocking(move || pool.work_until_idle());
+        let ticket = queue.waiting.push(self.flow(), cost.max(COST_MIN), work);
+        let first = queue.start_next();
+        drop(queue);
+        if first.is_some() {
+            let queue = Arc::clone(&self.queue);
+            tokio::task::spawn_blocking(move || work_until_idle(&queue, first));
         }
-        Queued { pool: self, number }
+        Queued { pool: self, ticket }
     }
+}
 
-    fn work_until_idle(&self) {
-        loop {
-            let mut queue = self.queue.lock();
-            let Some((_, work)) = queue.waiting.pop_first() else {
-                queue.free_threads += 1;
-                return;
-            };
-            drop(queue);
-            // Its caller learns of a panic through the lost result.
-            drop(catch_unwind(AssertUnwindSafe(work)));
+fn work_until_idle(queue: &Mutex<Queue>, mut next: Option<(Flow, Work)>) {
+    while let Some((flow, work)) = next {
+        // The caller detects a panic, because the sender of the result is dropped.
+        drop(catch_unwind(AssertUnwindSafe(work)));
+        let mut queue = queue.lock();
+        if let Some(position) = queue.running.iter().position(|other| *other == flow) {
+            queue.running.swap_remove(position);
         }
+        next = queue.start_next();
     }
 }
 
@@ -142,6 +191,23 @@ mod tests {
         for seen in futures::future::join_all(tasks).await {
             assert!(seen.expect("task").expect("work") <= RUNNING_MAX);
         }
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_holds_all_threads_delays_no_other_one() {
+        let pool = BlockingPool::new();
+        let [flood, modest] = [(); 2].map(|()| pool.for_connection(&Arc::default()));
+        let gate = Arc::new(std::sync::OnceLock::new());
+        let blocked = (0..100).map(|_| {
+            let gate = Arc::clone(&gate);
+            flood.run(move || *gate.wait())
+        });
+        let mut blocked = futures::future::join_all(blocked);
+        assert!(futures::poll!(&mut blocked).is_pending() && flood.is_backlogged());
+        let served =
+            tokio::time::timeout(std::time::Duration::from_secs(20), modest.run(|| 7)).await;
+        gate.set(()).expect("opens");
+        assert_eq!(served.expect("no stall").expect("no panic"), 7);
     }
 
     #[tokio::test]

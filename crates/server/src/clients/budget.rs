@@ -2,19 +2,24 @@
 //! connection has a `ConnectionBudget`, and each allocation has a `Reservation` for as long as it exists.
 //!
 //! Nobody waits while there is room. Each `Use` has a ceiling, so that what can wait leaves room for
-//! what cannot. Above it, only connections with less than an even share get more.
+//! what cannot. Above each ceiling lies a reserve for the connections that hold little (see
+//! `kelson_raft::fair`).
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use kelson_api::Error;
+use kelson_raft::fair::{Capacity, Flow, Held};
+use kelson_storage::kind_and_group;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::Status;
 
+use super::client::Client;
 use super::job::Job;
+use super::limited::{Limit, Limited};
 
 /// A response is large from this size on, and so is a connection. Unit: bytes.
 pub(crate) const LARGE: usize = 256 << 10;
@@ -61,8 +66,6 @@ impl Use {
 const RESPONSES: usize = 7;
 const STREAMS: usize = 6;
 const BACKLOG: usize = 3;
-/// What is shared evenly.
-const SHARED: usize = 6;
 
 /// What is held, in bytes.
 #[derive(Default)]
@@ -94,6 +97,8 @@ pub(crate) struct Budget {
     pub(crate) needs_login: AtomicBool,
     /// Calls that were refused or ended.
     pub refusals: AtomicU64,
+    /// The clients whose calls were delayed or refused.
+    pub(crate) limited: Limited,
 }
 
 impl Default for Budget {
@@ -113,6 +118,7 @@ impl Budget {
             is_short: AtomicBool::new(false),
             needs_login: AtomicBool::new(false),
             refusals: AtomicU64::new(0),
+            limited: Limited::default(),
         }
     }
 
@@ -129,12 +135,6 @@ impl Budget {
     /// Number of calls that wait for memory.
     pub(crate) fn waiting(&self) -> usize {
         Arc::strong_count(&self.waiting) - 1
-    }
-
-    /// Counts a refusal. Code and text are those that etcd's clients know for an overload.
-    pub(crate) fn refuse(&self) -> Status {
-        self.refusals.fetch_add(1, Relaxed);
-        Status::resource_exhausted(Error::TooManyRequests.text())
     }
 
     /// Lets a response share values, unless much was written since the oldest such response began. All
@@ -173,6 +173,12 @@ impl Budget {
 #[derive(Default)]
 pub(crate) struct ConnectionBudget {
     pub(crate) budget: Arc<Budget>,
+    /// The client that the connection belongs to. It is known from the first call on.
+    pub(super) client: OnceLock<Arc<Client>>,
+    /// The prefix that is reported if a call is limited before it has named a key.
+    last_prefix: Mutex<Vec<u8>>,
+    /// The duration of the connection's last long read, as an estimate for its next one. Unit: microseconds.
+    pub(super) read_micros: AtomicUsize,
     held: AtomicUsize,
     /// The part of `held` that is only needed until the client has sent or taken it.
     pub(super) in_transit: AtomicUsize,
@@ -195,6 +201,35 @@ impl ConnectionBudget {
         Arc::new(Self { budget: Arc::clone(budget), closing, ..Self::default() })
     }
 
+    /// Identifies the connection and its client in a fair queue.
+    pub(crate) fn flow(&self) -> Flow {
+        let client = self.client.get().map_or(0, |client| Arc::as_ptr(client).addr());
+        Flow { client, connection: std::ptr::from_ref(self).addr() }
+    }
+
+    /// Remembers the prefix of `key` for reports of limited calls. An empty key changes nothing.
+    pub(crate) fn note_prefix(&self, key: &[u8]) {
+        if !key.is_empty() {
+            kind_and_group(key).0.clone_into(&mut self.last_prefix.lock());
+        }
+    }
+
+    /// Reports a call on `key` that was delayed or refused.
+    pub(crate) fn report(&self, limit: Limit, key: &[u8]) {
+        self.note_prefix(key);
+        if let Some(client) = self.client.get() {
+            let prefix = self.last_prefix.lock().clone();
+            self.budget.limited.count(client, &prefix, limit);
+        }
+    }
+
+    /// Counts a refusal for lack of memory. Returns the error that etcd's clients know for an overload.
+    pub(crate) fn refuse(&self) -> Status {
+        self.budget.refusals.fetch_add(1, Relaxed);
+        self.report(Limit::MemoryRefusal, &[]);
+        Status::resource_exhausted(Error::TooManyRequests.text())
+    }
+
     /// Notes that the client has sent or taken a part of a message.
     pub(crate) fn note_progress(&self) {
         self.has_moved.store(true, Relaxed);
@@ -215,7 +250,13 @@ impl ConnectionBudget {
     /// of its connection have.
     pub(crate) fn reserve_for(self: &Arc<Self>, purpose: Use, has_login: bool) -> Reservation {
         let lacks_login = !has_login && self.budget.needs_login.load(Relaxed);
-        Reservation { connection_budget: Arc::clone(self), purpose, lacks_login, bytes: 0 }
+        Reservation {
+            connection_budget: Arc::clone(self),
+            purpose,
+            lacks_login,
+            bytes: 0,
+            client_bytes: 0,
+        }
     }
 
     /// A reservation of `bytes`, if there is room.
@@ -275,7 +316,7 @@ impl ConnectionBudget {
                 match tokio::time::timeout(WAIT_MAX, &mut room).await {
                     Ok(reservation) => return Ok(reservation),
                     Err(_) if is_patient && this.moves.load(Relaxed) != moves => {}
-                    Err(_) => return Err(this.budget.refuse()),
+                    Err(_) => return Err(this.refuse()),
                 }
             }
         };
@@ -289,6 +330,8 @@ pub(crate) struct Reservation {
     purpose: Use,
     lacks_login: bool,
     bytes: usize,
+    /// The part of `bytes` that counts for the client, which is unknown before the first call.
+    client_bytes: usize,
 }
 
 impl Reservation {
@@ -336,6 +379,10 @@ impl Reservation {
         {
             connection_budget.budget.large.lock().push(Arc::downgrade(connection_budget));
         }
+        if let Some(client) = connection_budget.client.get() {
+            client.held.fetch_add(bytes.wrapping_sub(self.client_bytes), Relaxed);
+            self.client_bytes = bytes;
+        }
         self.bytes = bytes;
     }
 
@@ -345,7 +392,7 @@ impl Reservation {
         let before = self.bytes;
         // Counted first, so that two threads cannot both take the last room.
         self.set(bytes);
-        let fits = self.bytes <= before || self.is_within_limits();
+        let fits = self.bytes <= before || self.has_room_after(self.bytes - before);
         if !fits {
             self.set(before);
         }
@@ -354,43 +401,54 @@ impl Reservation {
 
     /// Whether the budget, as it is, has room for this kind of reservation.
     pub(crate) fn is_within_limits(&self) -> bool {
-        let ConnectionBudget { budget, held, closing, .. } = &*self.connection_budget;
+        self.has_room_after(0)
+    }
+
+    /// Whether the budget has room for this reservation, which has just grown by `growth` bytes.
+    fn has_room_after(&self, growth: usize) -> bool {
+        let ConnectionBudget { budget, held, closing, client, .. } = &*self.connection_budget;
         let sums = &budget.sums;
         let own = held.load(Relaxed);
         let is_below = |sum: &AtomicUsize, parts| sum.load(Relaxed) <= budget.parts(parts);
         if own <= SMALL {
             return true;
         }
-        // Connections with no more than an even share get one part more of each bound.
-        let extra = || {
-            let even_share = budget.parts(SHARED) / budget.large.lock().len().max(1);
-            usize::from(closing.is_some() && own <= even_share.min(budget.bytes))
-        };
         if self.lacks_login && !is_below(&sums.without_login, 3) {
             let is_modest = own <= budget.bytes / 16;
             if !is_modest || !is_below(&sums.without_login, 4) {
                 return false;
             }
         }
-        let has_room = |extra: usize| match self.purpose {
-            // One response is always possible.
-            Use::Response | Use::Backlog if sums.responses.load(Relaxed) <= self.bytes => true,
-            Use::Lease if is_below(&sums.leases, 1) => true,
-            Use::Backlog
-                if sums.backlog.load(Relaxed) > self.bytes
-                    && !is_below(&sums.backlog, BACKLOG + extra) =>
-            {
-                false
+        let of_client = client.get().map_or(own, |client| client.held.load(Relaxed));
+        let before = Held {
+            connection: own.saturating_sub(growth),
+            client: of_client.saturating_sub(growth),
+        };
+        let has_room = |reserve: usize| {
+            let admits = |sum: &AtomicUsize, parts| {
+                Capacity { common: budget.parts(parts), reserve }.admits(sum.load(Relaxed), before)
+            };
+            match self.purpose {
+                // One response is always possible.
+                Use::Response | Use::Backlog if sums.responses.load(Relaxed) <= self.bytes => true,
+                Use::Lease if is_below(&sums.leases, 1) => true,
+                Use::Backlog
+                    if sums.backlog.load(Relaxed) > self.bytes
+                        && !admits(&sums.backlog, BACKLOG) =>
+                {
+                    false
+                }
+                Use::Response | Use::Backlog if !admits(&sums.responses, RESPONSES) => false,
+                Use::Stream if !admits(&sums.streams, STREAMS) => false,
+                purpose => admits(&sums.all, purpose.ceiling()),
             }
-            Use::Response | Use::Backlog if !is_below(&sums.responses, RESPONSES + extra) => false,
-            Use::Stream if !is_below(&sums.streams, STREAMS + extra) => false,
-            purpose => is_below(&sums.all, purpose.ceiling() + extra),
         };
         if has_room(0) {
             return true;
         }
         budget.is_short.store(true, Relaxed);
-        has_room(extra())
+        // The watch hub has a budget without a connection, and gets no part of the reserve.
+        closing.is_some() && has_room(budget.parts(1))
     }
 }
 
@@ -441,6 +499,17 @@ mod tests {
         drop(held);
         assert!(large.try_reserve(Use::Response, usize::MAX).is_some(), "no size is impossible");
         assert_eq!(large.budget.held(), 0);
+    }
+
+    #[test]
+    fn leaked_streams_leave_room_for_a_modest_connection() {
+        let [modest, leakers @ ..] = connections::<11>();
+        let _watchers = modest.try_reserve(Use::Stream, 100 << 10).expect("room");
+        let leak = |leaker| {
+            std::iter::from_fn(move || ConnectionBudget::try_reserve(leaker, Use::Stream, 4096))
+        };
+        let _leaked = Vec::from_iter(leakers.iter().flat_map(leak));
+        assert!(modest.try_reserve(Use::Stream, 4096).is_some());
     }
 
     #[test]

@@ -15,6 +15,7 @@ use tonic::Status;
 
 use super::budget::{ConnectionBudget, Reservation, Sharing, Use};
 use super::client::Client;
+use super::limited::Limit;
 use super::share::OpenStream;
 
 /// Memory of an idle stream, beside what its connection counts for each call.
@@ -46,6 +47,8 @@ pub(crate) struct Notes {
     pub(crate) user: String,
     /// Time that it has waited for a majority.
     pub(crate) replication: Duration,
+    /// The size of the command that it has had applied. Unit: bytes.
+    pub(crate) written: usize,
     /// Time in the store.
     pub(crate) apply: Duration,
     /// Set for a watch stream.
@@ -166,11 +169,17 @@ impl Call {
         }
     }
 
+    /// Reports that the call was delayed or refused.
+    pub(crate) fn report(&self, limit: Limit) {
+        let key = self.notes().key.clone();
+        self.connection_budget.report(limit, &key);
+    }
+
     /// Counts the call among the open streams, if there is room.
     pub(crate) fn open_stream(&self, purpose: Use, has_login: bool) -> Result<(), Status> {
         let mut reservation = self.connection_budget.reserve_for(purpose, has_login);
         if !reservation.try_set(STREAM_BYTES) {
-            return Err(self.connection_budget.budget.refuse());
+            return Err(self.connection_budget.refuse());
         }
         self.notes().stream = Some((self.client.share.open_stream(), reservation));
         Ok(())
@@ -181,11 +190,7 @@ impl Call {
         let mut notes = self.notes();
         let reservation =
             notes.request.get_or_insert_with(|| self.connection_budget.reserve(Use::Transfer));
-        if reservation.try_set(bytes) {
-            Ok(())
-        } else {
-            Err(self.connection_budget.budget.refuse())
-        }
+        if reservation.try_set(bytes) { Ok(()) } else { Err(self.connection_budget.refuse()) }
     }
 
     /// Counts a response that exists already.

@@ -2,54 +2,12 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use kelson_report::text::shortened;
-use tokio::sync::Notify;
 
-use super::budget::ConnectionBudget;
 use super::share::Share;
-
-/// The other end of a connection. Requests have it among their extensions.
-#[derive(Default)]
-pub(crate) struct Remote {
-    pub(crate) address: Option<SocketAddr>,
-    common_name: Option<Arc<str>>,
-    /// Known from the first call on.
-    pub(crate) client: OnceLock<Arc<Client>>,
-    pub(super) connection_budget: OnceLock<Arc<ConnectionBudget>>,
-    /// Tells the connection to close, because others need its memory.
-    pub(crate) closing: Arc<Notify>,
-}
-
-impl Remote {
-    /// `address` is `None` on a Unix socket.
-    #[must_use]
-    pub(crate) fn new(address: Option<SocketAddr>, common_name: Option<Arc<str>>) -> Self {
-        Self { address, common_name, ..Self::default() }
-    }
-
-    /// Notes that the client has taken a part of a response.
-    pub(crate) fn note_progress(&self) {
-        self.connection_budget
-            .get()
-            .iter()
-            .for_each(|connection_budget| connection_budget.note_progress());
-    }
-
-    /// Whether it comes by loopback or a Unix socket.
-    pub(crate) fn is_local(&self) -> bool {
-        self.address.is_none_or(|address| address.ip().to_canonical().is_loopback())
-    }
-
-    pub(super) fn name(&self, agent: &[u8]) -> ClientName {
-        ClientName {
-            address: self.address.map(|address| address.ip().to_canonical()),
-            certificate: shortened(self.common_name.as_deref().unwrap_or_default().as_bytes()),
-            agent: shortened(agent),
-        }
-    }
-}
 
 /// What tells clients apart. The texts are ready to be shown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -58,6 +16,16 @@ pub(crate) struct ClientName {
     /// The common name in its certificate.
     pub certificate: String,
     agent: String,
+}
+
+impl ClientName {
+    pub(super) fn new(address: Option<SocketAddr>, common_name: &str, agent: &[u8]) -> Self {
+        Self {
+            address: address.map(|address| address.ip().to_canonical()),
+            certificate: shortened(common_name.as_bytes()),
+            agent: shortened(agent),
+        }
+    }
 }
 
 impl fmt::Display for ClientName {
@@ -80,4 +48,6 @@ pub(crate) struct Client {
     pub name: ClientName,
     /// Its part of the load.
     pub share: Arc<Share>,
+    /// The bytes that all its connections hold in the memory budget.
+    pub(super) held: AtomicUsize,
 }

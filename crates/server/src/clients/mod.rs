@@ -10,6 +10,8 @@ pub(crate) mod call;
 pub(crate) mod client;
 pub(crate) mod job;
 pub(crate) mod latency;
+pub(crate) mod limited;
+pub(crate) mod remote;
 mod share;
 pub(crate) mod stalls;
 pub(crate) mod throttle;
@@ -31,7 +33,8 @@ use parking_lot::Mutex;
 use audit::Audit;
 use budget::{Budget, ConnectionBudget};
 use call::Call;
-use client::{Client, ClientName, Remote};
+use client::{Client, ClientName};
+use remote::Remote;
 use stalls::Stalls;
 use throttle::Throttle;
 use traces::Tracer;
@@ -81,11 +84,9 @@ impl Activity {
             let agent = header("user-agent").or_else(|| header("grpcgateway-user-agent"));
             self.client(remote.name(agent.unwrap_or_default()))
         });
-        let call = Call::new(
-            Arc::clone(client),
-            remote.address,
-            Arc::clone(self.connection_budget(remote)),
-        );
+        let connection_budget = self.connection_budget(remote);
+        connection_budget.client.get_or_init(|| Arc::clone(client));
+        let call = Call::new(Arc::clone(client), remote.address, Arc::clone(connection_budget));
         if let Some(tracer) = &self.tracer {
             call.notes().trace = tracer.choose(header("traceparent"));
         }
@@ -104,7 +105,7 @@ impl Activity {
         let has_room = clients.len() < CLIENTS_MAX || clients.contains_key(&name);
         let entry = clients.entry(if has_room { name } else { ClientName::default() });
         Arc::clone(entry.or_insert_with_key(|name| {
-            Arc::new(Client { name: name.clone(), share: Arc::default() })
+            Arc::new(Client { name: name.clone(), ..Client::default() })
         }))
     }
 

@@ -53,6 +53,8 @@ pub(crate) struct Sum {
     pub failed: u64,
     /// Size of their responses.
     pub bytes: u64,
+    /// Size of the commands that they have had applied.
+    pub written: u64,
     /// Their durations. Streams have none.
     pub time: Duration,
 }
@@ -62,6 +64,7 @@ impl Sum {
         self.calls += more.calls;
         self.failed += more.failed;
         self.bytes += more.bytes;
+        self.written += more.written;
         self.time += more.time;
     }
 }
@@ -113,7 +116,7 @@ impl Period {
         let mut sums: Vec<_> = self.sums.drain().collect();
         // Sending a byte costs about a nanosecond.
         sums.sort_unstable_by_key(|(_, (_, sum))| {
-            Reverse(sum.time + Duration::from_nanos(sum.bytes))
+            Reverse(sum.time + Duration::from_nanos(sum.bytes + sum.written))
         });
         self.sums = sums.into_iter().take(SUMS_KEPT).collect();
     }
@@ -166,7 +169,8 @@ impl Window {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static SHARD: usize = THREADS.fetch_add(1, Ordering::Relaxed) % SHARDS);
 
-        let Notes { key, range_end, user, replication, apply, .. } = &*call.notes();
+        let Notes { key, range_end, user, replication, apply, written, .. } = &*call.notes();
+        let sum = Sum { written: *written as u64, ..sum };
         let method =
             if method.starts_with("Range") && !range_end.is_empty() { "List" } else { method };
         let kind = kind_and_group(key).0;

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use kelson_report::model::{Client, Cut, Load, Requests, SlowRequest, Stall};
+use kelson_report::model::{Client, Cut, Limited, Load, Requests, SlowRequest, Stall, Writer};
 use kelson_report::text::shortened;
 
 use crate::app::App;
+use crate::clients::limited::Row;
 use crate::clients::window::{Period, SlowCall, Subject};
 
 /// Most clients that are listed.
@@ -37,6 +38,32 @@ pub(super) fn load(app: &App) -> Load {
         stalls: stalls(app),
         clients,
         cuts: cuts.collect(),
+        writers: writers(&all),
+        limited: app.activity.budget.limited.rows().into_iter().map(limited).collect(),
+    }
+}
+
+fn writers(calls: &Period) -> Vec<Writer> {
+    let mut sums = BTreeMap::<_, u64>::new();
+    for (subject, sum) in calls.sums.values().filter(|(_, sum)| sum.written > 0) {
+        *sums.entry((who(subject), subject.key.clone())).or_default() += sum.written;
+    }
+    let rows = sums.into_iter().map(|((client, prefix), bytes)| Writer { client, prefix, bytes });
+    let mut rows = Vec::from_iter(rows);
+    rows.sort_by_key(|row| Reverse(row.bytes));
+    rows.truncate(TOP);
+    rows
+}
+
+fn limited(row: Row) -> Limited {
+    let (outcome, resource) = row.limit.names();
+    Limited {
+        client: row.client.name.to_string(),
+        prefix: row.prefix,
+        outcome: outcome.to_owned(),
+        resource: resource.to_owned(),
+        calls: row.calls,
+        seconds_ago: row.last_call.elapsed().as_secs(),
     }
 }
 

@@ -33,7 +33,7 @@ use tonic::Status;
 
 use crate::app::App;
 use crate::backups::BackupState;
-use crate::events::{USERS, unix_ms};
+use crate::events::{LIMITED, USERS, unix_ms};
 use crate::migration::etcd_hashes::{Doubt, Results};
 use crate::restore::RestoreState;
 use crate::scrape::Sources;
@@ -224,7 +224,7 @@ impl Reporter {
         if is_restricted {
             for state in members.iter_mut().flat_map(|member| &mut member.state) {
                 state.load = Default::default();
-                state.events.retain(|event| event.code != USERS);
+                state.events.retain(|event| ![USERS, LIMITED].contains(&&event.code[..]));
             }
         }
         let mut served_by = shortened(self.config.name.as_bytes());

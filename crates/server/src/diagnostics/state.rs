@@ -59,6 +59,7 @@ pub(super) fn state(reporter: &Reporter) -> State {
         database_bytes: sizes.total,
         unpacked_bytes: Some(sizes.in_use),
         quota_bytes: app.limits.quota_backend_bytes,
+        is_quota_full: crate::space::quota::is_full(app),
         quota_flag: Some(config.quota_flag()),
         memory_bytes: memory_bytes(),
         watch_streams: app.metrics.mvcc_watch_stream.get(),

@@ -12,7 +12,7 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use tonic::Status;
 
-use crate::clients::client::Remote;
+use crate::clients::remote::Remote;
 use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::HttpResponse;
 

@@ -32,7 +32,7 @@ use self::routes::Route;
 use self::transcode::Text;
 use self::values::{JsonError, JsonSplitter};
 use crate::clients::budget::{ConnectionBudget, Reservation, SMALL, Use};
-use crate::clients::client::Remote;
+use crate::clients::remote::Remote;
 use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::{HalfClose, HttpResponse};
 
@@ -244,7 +244,7 @@ impl RequestReader {
                     self.connection_budget.note_progress();
                     self.values.push(&chunk);
                     if !self.reservation.try_set(self.values.memory()) {
-                        return Err(self.connection_budget.budget.refuse());
+                        return Err(self.connection_budget.refuse());
                     }
                 }
                 None => match self.values.end().map_err(malformed)? {

@@ -51,11 +51,19 @@ impl MetricFamilies {
     }
 
     pub(crate) fn float_counter(&mut self, name: &str, help: &str, value: f64) {
-        let mut counter = Counter::default();
-        counter.set_value(value);
-        let mut metric = Metric::default();
-        metric.set_counter(counter);
-        self.push(name, help, MetricType::COUNTER, vec![metric]);
+        self.counters(name, help, vec![(Vec::new(), value)]);
+    }
+
+    /// Adds a counter for each set of labels.
+    pub(crate) fn counters(&mut self, name: &str, help: &str, rows: Vec<(Vec<LabelPair>, f64)>) {
+        let metric = |(labels, value)| {
+            let mut counter = Counter::default();
+            counter.set_value(value);
+            let mut metric = Metric::from_label(labels);
+            metric.set_counter(counter);
+            metric
+        };
+        self.push(name, help, MetricType::COUNTER, rows.into_iter().map(metric).collect());
     }
 
     /// Adds a histogram for each set of labels; none if there are no rows.

@@ -10,6 +10,7 @@ use tonic::{Code, Status};
 
 use crate::clients::Activity;
 use crate::clients::call::Call;
+use crate::clients::limited::Limit;
 use crate::clients::window::Sum;
 use crate::metrics::Metrics;
 use crate::metrics::grpc::{CODES, MethodMetrics};
@@ -96,6 +97,9 @@ impl CountedCall {
         if let Some(audit) = &self.counters.activity.audit {
             audit.end(&self.call, name, error);
         }
+        if error.is_some_and(|error| error.message() == kelson_api::Error::NoSpace.text()) {
+            self.call.report(Limit::SpaceRefusal);
+        }
         // Streams and contenders last as long as their clients want.
         let is_timed = method.kind == "unary" && !matches!(name, "Lock" | "Campaign");
         let sum = Sum {
@@ -103,6 +107,7 @@ impl CountedCall {
             failed: u64::from(is_timed && code != Code::Ok as usize),
             bytes: self.sent_bytes,
             time: if is_timed { took } else { Duration::ZERO },
+            ..Sum::default()
         };
         self.counters.activity.window.record(&self.call, name, sum);
         if let Some(tracer) = &self.counters.activity.tracer {

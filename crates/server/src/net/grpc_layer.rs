@@ -22,7 +22,7 @@ use tower::ServiceExt;
 use crate::clients::Activity;
 use crate::clients::budget::CHUNK;
 use crate::clients::call::Call;
-use crate::clients::client::Remote;
+use crate::clients::remote::Remote;
 use crate::metrics::Metrics;
 use crate::net::counted_call::{CountedCall, Counters};
 use crate::net::direct::{DirectService, trailers};

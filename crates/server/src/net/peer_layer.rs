@@ -21,8 +21,8 @@ use tonic::service::Routes;
 use tower::ServiceExt;
 
 use super::dial::Dialer;
-use crate::clients::client::Remote;
 use crate::clients::job::Job;
+use crate::clients::remote::Remote;
 use crate::metrics::Metrics;
 
 /// Header with the id of the calling member, in lower-case hexadecimal (crates/raft/src/peers/credentials.rs).

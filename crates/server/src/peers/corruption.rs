@@ -277,7 +277,7 @@ async fn raise_corrupt_alarms<H: Ord>(app: &App, tally: &Tally<H>) {
         tracing::error!("member-id" = member, "raising the CORRUPT alarm: its data differ");
         let action = AlarmAction::Activate as i32;
         let request = AlarmRequest { action, member_id, alarm };
-        if let Err(error) = app.node.propose_urgent(Op::Alarm(request)).await {
+        if let Err(error) = app.node.propose(Op::Alarm(request)).await {
             tracing::error!("member-id" = member, %error, "cannot raise the CORRUPT alarm yet");
         }
     }

@@ -54,6 +54,7 @@ pub(crate) fn page(
             usage::budget(&mut families, app);
             if shows_prefixes {
                 usage::kinds(&mut families, app);
+                usage::limited_calls(&mut families, app);
             }
         }
         None => families.gauge("etcd_server_has_leader", HAS_LEADER, 0.0),

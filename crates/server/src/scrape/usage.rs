@@ -28,6 +28,26 @@ pub(super) fn kinds(families: &mut MetricFamilies, app: &App) {
     add("kelson_prefix_history_bytes", "Size of these revisions.", |figures| figures.history_bytes);
 }
 
+/// The labels name clients and prefixes, so this metric is for the same scrapers as [`kinds`].
+pub(super) fn limited_calls(families: &mut MetricFamilies, app: &App) {
+    let series = app.activity.budget.limited.rows().into_iter().map(|row| {
+        let (outcome, resource) = row.limit.names();
+        let client = row.client.name.to_string();
+        let pairs = [
+            ("client", &*client),
+            ("outcome", outcome),
+            ("prefix", &row.prefix),
+            ("resource", resource),
+        ];
+        (labels(&pairs), row.calls as f64)
+    });
+    let series = Vec::from_iter(series);
+    if !series.is_empty() {
+        let help = "Calls that were delayed or refused, by client and prefix.";
+        families.counters("kelson_limited_calls_total", help, series);
+    }
+}
+
 pub(super) fn budget(families: &mut MetricFamilies, app: &App) {
     let budget = &app.activity.budget;
     let help = "Memory of the requests, streams, queues and responses of clients.";

@@ -21,6 +21,7 @@ use crate::clients::blocking::BlockingPool;
 use crate::peers::key_hashes::AS_ETCD;
 use crate::peers::probe;
 use crate::services::cluster::ClusterService;
+use crate::space::SpaceState;
 
 /// Serves the other members.
 pub(super) struct MemberQueryService {
@@ -102,7 +103,7 @@ impl Side for MemberQueryService {
             fingerprint,
             awaits_raise,
         });
-        self.features.space.write_headers(response.metadata_mut());
+        self.features.space.write_chain_headers(response.metadata_mut());
         Ok(response)
     }
 
@@ -134,6 +135,7 @@ impl Side for MemberQueryService {
         let mut response = probe::reply(app, probes, caller, request.metadata());
         backup_state.write_headers(response.metadata_mut());
         migration.write_headers(response.metadata_mut());
+        SpaceState::write_probe_headers(response.metadata_mut());
         Ok(response)
     }
 }

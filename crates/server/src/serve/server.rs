@@ -376,7 +376,7 @@ impl Server {
         let has_open_window = app.rollback.window().is_some_and(|window| window.is_open());
         // As in etcd, publish first: the first response to a client can then name this member.
         publish(app, &features.probes, config).await;
-        features.space.note_earlier_alarm(app);
+        features.space.adopt_earlier_alarm(app).await;
         let (services, watch) = features.client_services();
         tasks.start(Stage::Serving { watch, has_open_window }, features, config);
         let slow = app.limits.warning_unary_request_duration;

@@ -19,7 +19,7 @@ use crate::peers::probe::{self, ReplyObserver};
 use crate::peers::probes::Probes;
 use crate::peers::{corruption, cpu, version};
 use crate::services::watch::WatchTasks;
-use crate::space::{compact, disk, reclaim};
+use crate::space::{alarm, compact, reclaim};
 use crate::watch::peer_reads;
 
 /// The two points during the start of a member at which tasks are started.
@@ -83,7 +83,8 @@ impl Tasks {
                 // Space
                 let mode = app.limits.auto_compaction;
                 running.spawn(compact::run(app.node.clone(), app.reader.clone(), mode).boxed());
-                running.spawn(disk::run(app.clone(), Arc::clone(space)).boxed());
+                running
+                    .spawn(alarm::run(app.clone(), Arc::clone(space), Arc::clone(probes)).boxed());
                 running.spawn(reclaim::run(app.clone(), Arc::clone(space)).boxed());
 
                 // Migration

@@ -6,6 +6,7 @@ use kelson_api::Error;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::auth_server::Auth;
 use kelson_api::etcdserverpb::*;
+use kelson_raft::fair::Flow;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
@@ -47,7 +48,9 @@ impl AuthService {
             NewToken::Signed(token) => return Ok(token),
             NewToken::Simple(login) => Op::Login(login),
         };
-        match self.app.node.propose_for(Default::default(), login).await?.result? {
+        let (outcome, _) =
+            self.app.node.propose_for(Default::default(), Flow::MEMBER, login).await?;
+        match outcome.result? {
             kelson_storage::Reply::Login(token) => Ok(token),
             _ => Err(Error::AuthFailed),
         }

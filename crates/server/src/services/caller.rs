@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use kelson_api::Error;
 use kelson_api::command::AuthInfo;
 use kelson_api::etcdserverpb::TxnRequest;
+use kelson_raft::fair::Flow;
 use kelson_storage::Reader;
 
 use crate::app::App;
@@ -25,6 +26,11 @@ impl Caller {
     pub(crate) fn new(app: Arc<App>, credentials: Credentials, call: Arc<Call>) -> Self {
         let name = credentials.common_name.filter(|_| app.authenticator.takes_certificates);
         Self { app, token: credentials.token, name, call }
+    }
+
+    /// Identifies the caller's connection in a fair queue.
+    pub(super) fn flow(&self) -> Flow {
+        self.call.connection_budget.flow()
     }
 
     /// The user, or `None` if the request names none. For a simple token this restarts its

@@ -5,18 +5,20 @@ use std::time::Instant;
 
 use kelson_api::Error;
 use kelson_api::command::command::Op;
+use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_api::etcdserverpb::{
-    AlarmRequest, AlarmResponse, CompactionRequest, DeleteRangeRequest, DeleteRangeResponse,
-    LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, PutRequest, PutResponse, TxnRequest,
-    TxnResponse,
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, DeleteRangeRequest,
+    DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, PutRequest,
+    PutResponse, TxnRequest, TxnResponse,
 };
 use kelson_raft::{MemberChange, ProposeError};
-use kelson_storage::{CompactionTicket, Outcome, Reply};
+use kelson_storage::{CompactionTicket, NOSPACE_WITH_RESERVE, Outcome, Reply, public_alarm};
 use tonic::Status;
 
 use super::caller::Caller;
 use crate::app::App;
 use crate::clients::call::Call;
+use crate::clients::limited::{DELAY_MIN, Limit};
 
 /// Takes a response out of the outcome of its command, with the store revision.
 macro_rules! response {
@@ -51,7 +53,7 @@ impl Caller {
     /// are removed from the disk.
     pub(super) async fn compact(&self, request: CompactionRequest) -> Result<(), Status> {
         let is_physical = request.physical;
-        let outcome = self.propose_urgent(Op::Compaction(request)).await?;
+        let outcome = self.propose(Op::Compaction(request)).await?;
         // A client that asks for this may rely on the removal of the rows, even if another client
         // has compacted them.
         if is_physical && matches!(outcome.result, Err(Error::Compacted)) {
@@ -73,7 +75,7 @@ impl Caller {
 
     /// Returns the store revision.
     pub(super) async fn revoke_lease(&self, request: LeaseRevokeRequest) -> Result<i64, Status> {
-        let outcome = self.propose_urgent(Op::LeaseRevoke(request)).await?;
+        let outcome = self.propose(Op::LeaseRevoke(request)).await?;
         response!(outcome, LeaseRevoke).map(|((), revision)| revision)
     }
 
@@ -81,7 +83,21 @@ impl Caller {
         &self,
         request: AlarmRequest,
     ) -> Result<(AlarmResponse, i64), Status> {
-        response!(self.propose(Op::Alarm(request)).await?, Alarm(response))
+        let (mut response, mut revision): (AlarmResponse, i64) =
+            response!(self.propose(Op::Alarm(request)).await?, Alarm(response))?;
+        // Clients see both kinds of NOSPACE alarm as one, so a disarm clears both. Applying the first command has
+        // brought this member's alarms up to date.
+        let with_reserve =
+            AlarmMember { member_id: request.member_id, alarm: NOSPACE_WITH_RESERVE };
+        if request.action == AlarmAction::Deactivate as i32
+            && request.alarm == AlarmType::Nospace as i32
+            && self.app.reader.stored_alarms().contains(&with_reserve)
+        {
+            let request = AlarmRequest { alarm: NOSPACE_WITH_RESERVE, ..request };
+            (_, revision) = response!(self.propose(Op::Alarm(request)).await?, Alarm(response))?;
+            response.alarms = vec![public_alarm(with_reserve)];
+        }
+        Ok((response, revision))
     }
 
     /// Changes users, roles or permissions, or turns authentication on or off. Returns the store
@@ -96,15 +112,6 @@ impl Caller {
     }
 
     async fn propose(&self, op: Op) -> Result<Outcome, Error> {
-        self.replicate(op, false).await
-    }
-
-    /// For commands that free resources: they go ahead of others.
-    async fn propose_urgent(&self, op: Op) -> Result<Outcome, Error> {
-        self.replicate(op, true).await
-    }
-
-    async fn replicate(&self, op: Op, is_urgent: bool) -> Result<Outcome, Error> {
         let pending = self.app.activity.audit.as_ref().map(|audit| audit.command(&self.call, &op));
         let auth_info = match self.auth_info().await {
             Ok(auth_info) => auth_info,
@@ -113,9 +120,16 @@ impl Caller {
                 return Err(error);
             }
         };
+        let written = if matches!(op, Op::Put(_) | Op::Txn(_)) { op.encoded_len() } else { 0 };
         let start = Instant::now();
-        let result = self.app.node.propose_timed(auth_info, op, is_urgent).await;
-        self.app.activity.throttle.note_request(start, Instant::now());
+        let result = self.app.node.propose_for(auth_info, self.flow(), op).await;
+        let end = Instant::now();
+        self.app.activity.throttle.note_request(start, end);
+        if matches!(result, Err(ProposeError::NotProposed(Error::TooManyRequests))) {
+            self.call.report(Limit::ReplicationRefusal);
+        } else if end - start >= DELAY_MIN && self.app.node.is_backlogged(self.flow()) {
+            self.call.report(Limit::ReplicationDelay);
+        }
         if let Some(pending) = pending {
             pending.finish(result.as_ref().map(|(outcome, _)| Some(outcome)));
         }
@@ -123,6 +137,7 @@ impl Caller {
         let mut notes = self.call.notes();
         notes.replication = times.replication;
         notes.apply = times.apply;
+        notes.written += if outcome.result.is_ok() { written } else { 0 };
         Ok(outcome)
     }
 }

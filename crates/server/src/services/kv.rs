@@ -24,7 +24,9 @@ use crate::clients::blocking::BlockingPool;
 use crate::clients::budget::CHUNK;
 use crate::clients::call::{Audited, Call};
 use crate::net::direct::{ChunkEncoder, DirectReply};
-use crate::space::quota::{self, Quota};
+use crate::space::cost::{put_cost, txn_cost};
+use crate::space::quota::Quota;
+use crate::space::reserve::{is_vital_put, is_vital_txn};
 use crate::watch::read_notices::{ReadNotices, is_further_page};
 
 /// Serves keys and values.
@@ -125,8 +127,8 @@ impl KvService {
     ) -> Result<PutResponse, Status> {
         let caller = self.admission.admit_call(info, false)?;
         caller.call.note_range(&request.key, &Bytes::new());
-        let cost = quota::put_cost(&request, &|key| self.app.reader.size_of(key));
-        let _admitted = self.quota.admit(cost).await?;
+        let cost = put_cost(&request, &|key| self.app.reader.size_of(key));
+        let _admitted = self.quota.admit(cost, caller.flow(), || is_vital_put(&request)).await?;
         validate::put(&request)?;
         let (mut response, revision) = caller.put(request).await?;
         caller.keep(sizes::of_keys(response.prev_kv.as_slice()), false);
@@ -162,8 +164,8 @@ impl KvService {
         if is_read_only {
             caller.call.notes().audited = Audited::OnlyReads;
         }
-        let cost = quota::txn_cost(&request, &|key| self.app.reader.size_of(key));
-        let _admitted = self.quota.admit(cost).await?;
+        let cost = txn_cost(&request, &|key| self.app.reader.size_of(key));
+        let _admitted = self.quota.admit(cost, caller.flow(), || is_vital_txn(&request)).await?;
         validate::txn(&request, self.app.limits.max_txn_ops)?;
         let durations = &self.app.metrics.grpc;
         let durations = if is_read_only { &durations.read_only_txn } else { &durations.txn };

@@ -26,7 +26,8 @@ use crate::app::App;
 use crate::clients::budget::Use;
 use crate::clients::job::Job;
 use crate::lease::Lessor;
-use crate::space::quota::{LEASE_COST, Quota};
+use crate::space::cost::LEASE_COST;
+use crate::space::quota::Quota;
 
 /// Most renewals of one stream that wait for the leader at a time.
 const OPEN_PER_STREAM: usize = 512;
@@ -153,7 +154,7 @@ impl Lease for LeaseService {
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         let (caller, mut request) = self.admission.admit(request)?;
-        let _admitted = self.quota.admit(LEASE_COST).await?;
+        let _admitted = self.quota.admit(LEASE_COST, caller.flow(), || false).await?;
         if request.id == kelson_api::MIRROR_LEASE {
             caller.require_admin().await?;
             let lease = format!("{:x}", request.id);

@@ -41,6 +41,7 @@ pub(super) async fn start(
     request: RangeRequest,
     conditions: StreamConditions,
 ) -> Result<Chunks, Status> {
+    let blocking = &blocking.for_connection(&conditions.call.connection_budget);
     let bytes = chunk_bytes(app);
     let reader = app.reader.clone();
     let room = chunk_memory_max(app);

@@ -17,6 +17,7 @@ use super::sizes::{self, Size};
 use crate::clients::blocking::BlockingPool;
 use crate::clients::budget::{CHUNK, LARGE, Use};
 use crate::clients::call::Call;
+use crate::clients::limited::{DELAY_MIN, Limit};
 use crate::clients::throttle::Throttle;
 
 /// A request that only reads.
@@ -139,6 +140,7 @@ async fn run_large<R: Read>(
     request: R,
     mut first: Option<Answer<R::Response>>,
 ) -> Result<(R::Response, i64), Status> {
+    let blocking = &blocking.for_connection(&call.connection_budget);
     let may_list = call.takes_chunks.load(Relaxed);
     let has_old_rows = request.reads_old_rows();
     let memory = |size: Size| size.memory(reader, call, has_old_rows);
@@ -158,10 +160,10 @@ async fn run_large<R: Read>(
             let reader = reader.clone();
             // A canceled read runs to its end, and needs its memory until then.
             let read = move || (timed(&*request, &reader, may_list), reservation);
-            let (step, reservation) = blocking.run(read).await?;
+            let (step, reservation) = on_thread(blocking, call, read).await?;
             (noted(call, step), reservation)
         };
-        let Answer { mut response, revision, size, mut listings } = result?;
+        let Answer { mut response, revision, size, mut listings } = result.map_err(explained)?;
         for (at, position) in listings.iter_mut().enumerate() {
             if let Some((listing, range)) = position.take().zip(R::range_at(&mut response, at)) {
                 range.more =
@@ -191,6 +193,30 @@ async fn run_large<R: Read>(
     }
 }
 
+/// Runs one step of a long read, and reports the call if it waits behind other reads of its connection.
+async fn on_thread<T: Send + 'static>(
+    blocking: &BlockingPool,
+    call: &Call,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    let queued = Instant::now();
+    let (waited, result) = blocking.run(move || (queued.elapsed(), work())).await?;
+    if waited >= DELAY_MIN && blocking.is_backlogged() {
+        call.report(Limit::ReadDelay);
+    }
+    Ok(result)
+}
+
+/// Replaces the store's error for a sort that does not fit into memory with one that names the cause.
+fn explained(error: Error) -> Status {
+    match error {
+        Error::RequestTooLarge => Status::resource_exhausted(
+            "etcdserver: the sorted range does not fit into --memory-limit; set a limit, or read it in key order",
+        ),
+        other => other.into(),
+    }
+}
+
 /// Measures a listing in time slices, like those in which it is sent.
 async fn measured(
     mut listing: Box<Listing>,
@@ -203,7 +229,7 @@ async fn measured(
             let start = Instant::now();
             (listing.measure().map(|()| listing), start.elapsed())
         };
-        let (measured, time) = blocking.run(slice).await?;
+        let (measured, time) = on_thread(blocking, call, slice).await?;
         listing = noted(call, (measured, time))?;
         throttle.give_way(time).await;
     }

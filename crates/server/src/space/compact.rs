@@ -63,7 +63,7 @@ async fn by_revision(node: Node, reader: Reader, keep: i64) {
 /// Compacts history. Returns whether nothing older than `revision` is left to compact.
 async fn compact(node: &Node, revision: i64) -> bool {
     let request = CompactionRequest { revision, physical: false };
-    let result = node.propose_urgent(Op::Compaction(request)).await;
+    let result = node.propose(Op::Compaction(request)).await;
     match result.map_err(Error::from).and_then(|outcome| outcome.result) {
         Ok(_) => {
             tracing::info!(revision, "compacted history automatically");

@@ -1,71 +1,77 @@
-//! Watches this member's disk. If that is full, or this member leads, it also asks the other voters. While
-//! those with room are no majority, it keeps the NOSPACE alarm up: writes through members with larger disks
-//! must not take the reserves that deletions and compactions need.
+//! Watches this member's disk. If the disk is full, or if this member leads, it also asks the other voters. The disks
+//! count as full while the voters with room are no majority: writes through members with larger disks must not take
+//! the reserves that deletions and compactions need.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_storage::DiskSpace;
 
-use super::{AlarmCauses, SpaceState, quota};
+use super::disks::DiskSurvey;
 use crate::app::App;
 
-/// Most and least time between two checks.
+/// The maximum and the minimum time between two checks.
 const CHECK_MAX: Duration = Duration::from_secs(2);
 const CHECK_MIN: Duration = Duration::from_millis(20);
-/// The same while the disk is full and nothing is written.
+/// The maximum time between two checks while the disks are full.
 const CHECK_IF_FULL: Duration = Duration::from_millis(500);
 /// The next check comes before writes at this rate would have taken the room. Unit: bytes per millisecond.
 const FASTEST_WRITES: u64 = 1 << 20;
-/// The log and a checkpoint give back within this time what a burst has taken.
+/// Within this time, the log and a checkpoint release the disk space that a burst of writes has taken.
 const BURST_TIME: Duration = Duration::from_millis(2500);
-/// The alarm ends with so much room, so that the next write does not raise it again. Unit: bytes.
+/// The alarm ends only with this much room, so that the next write does not raise it again. Unit: bytes.
 pub(super) const ROOM_AGAIN: u64 = 6 << 20;
 
-/// Checks the disks until the future is dropped.
-pub(crate) async fn run(app: App, state: Arc<SpaceState>) {
-    let causes = &state.alarm_causes;
-    let mut was_short = false;
-    let mut asked: Option<Instant> = None;
-    let mut lacking_since = None;
-    loop {
-        let room = app.node.disk_room();
-        let is_short = room == 0;
-        if is_short != was_short {
-            log_disk_state(&app, is_short);
-            was_short = is_short;
+/// The results of the checks so far.
+#[derive(Default)]
+pub(super) struct DiskWatch {
+    /// Whether this member's own disk was full at the last check.
+    is_short: bool,
+    /// When this member last asked the other voters as their leader.
+    last_survey: Option<Instant>,
+    /// Since when the voters with room have been no majority.
+    lacking_since: Option<Instant>,
+    are_full: bool,
+}
+
+impl DiskWatch {
+    /// Whether the disks call for the NOSPACE alarm.
+    pub(super) fn are_full(&self) -> bool {
+        self.are_full
+    }
+
+    /// Records that a write has waited for disk space in vain.
+    pub(super) fn note_refused_write(&mut self) {
+        self.are_full = true;
+    }
+
+    pub(super) async fn check(&mut self, app: &App, survey: &DiskSurvey) {
+        let is_short = app.node.disk_room() == 0;
+        if std::mem::replace(&mut self.is_short, is_short) != is_short {
+            log_disk_state(app, is_short);
         }
-        let status = app.node.status();
-        let is_alarmed =
-            causes.disks.load(Ordering::Relaxed) || causes.only_disks.load(Ordering::Relaxed);
-        let is_due = status.is_leader && asked.is_none_or(|at| at.elapsed() >= CHECK_MAX);
+        let is_due = app.node.status().is_leader
+            && self.last_survey.is_none_or(|at| at.elapsed() >= CHECK_MAX);
         if is_due {
-            asked = Some(Instant::now());
-            quota::clear_orphans(&app).await;
+            self.last_survey = Some(Instant::now());
         }
-        if is_short || is_alarmed || is_due {
-            let rooms = causes.survey.ask(&app.node).await;
-            let is_lacking = rooms.lack(if is_alarmed { ROOM_AGAIN } else { 1 });
-            lacking_since = is_lacking.then(|| lacking_since.unwrap_or_else(Instant::now));
-            match lacking_since {
-                Some(since)
-                    if is_alarmed || since.elapsed() >= BURST_TIME || is_reserve_at_risk(&app) =>
-                {
-                    if status.leader.is_some()
-                        && let Err(error) = quota::raise_for_disks(&app, causes).await
-                    {
-                        tracing::warn!(%error, "the NOSPACE alarm could not be raised");
-                    }
-                }
-                Some(_) => {}
-                None => end_alarm(&app, causes).await,
-            }
-        } else {
-            lacking_since = None;
-        }
-        pause(&app, room, is_short || is_alarmed).await;
+        let needed = if self.are_full { ROOM_AGAIN } else { 1 };
+        let is_lacking =
+            (is_short || self.are_full || is_due) && survey.ask(&app.node).await.lack(needed);
+        self.lacking_since = is_lacking.then(|| self.lacking_since.unwrap_or_else(Instant::now));
+        self.are_full = self.lacking_since.is_some_and(|since| {
+            self.are_full || since.elapsed() >= BURST_TIME || is_reserve_at_risk(app)
+        });
+    }
+
+    /// Waits until the next check is due.
+    pub(super) async fn pause(&self, app: &App) {
+        let mut revision = app.reader.feed().revision();
+        let longest = if self.is_short || self.are_full { CHECK_IF_FULL } else { CHECK_MAX };
+        let until_full = Duration::from_millis(app.node.disk_room() / FASTEST_WRITES);
+        let until_full = until_full.clamp(CHECK_MIN, longest);
+        tokio::time::sleep(until_full).await;
+        // Without a write, only other programs use up disk space.
+        let _is_idle = tokio::time::timeout(longest - until_full, revision.changed()).await;
     }
 }
 
@@ -74,15 +80,6 @@ fn is_reserve_at_risk(app: &App) -> bool {
     let Some(space) = app.reader.disk_space() else { return false };
     let base = DiskSpace::of(&space.dir).map_or(0, |base| base.wanted_bytes);
     !app.node.log().can_grow() || space.free_bytes + base / 4 < space.wanted_bytes
-}
-
-async fn pause(app: &App, room: u64, is_full: bool) {
-    let mut revision = app.reader.feed().revision();
-    let longest = if is_full { CHECK_IF_FULL } else { CHECK_MAX };
-    let until_full = Duration::from_millis(room / FASTEST_WRITES).clamp(CHECK_MIN, longest);
-    tokio::time::sleep(until_full).await;
-    // Without a write, only other programs take room.
-    let _is_idle = tokio::time::timeout(longest - until_full, revision.changed()).await;
 }
 
 fn log_disk_state(app: &App, is_short: bool) {
@@ -100,21 +97,5 @@ fn log_disk_state(app: &App, is_short: bool) {
         );
     } else {
         tracing::info!(dir, free, wanted, "the disk of this member has room again (bytes)");
-    }
-}
-
-/// Ends the alarm if this member has raised it for the disks alone. `reclaim` ends the others.
-async fn end_alarm(app: &App, causes: &AlarmCauses) {
-    causes.disks.store(false, Ordering::Relaxed);
-    if !causes.only_disks.swap(false, Ordering::Relaxed) || causes.quota.load(Ordering::Relaxed) {
-        return;
-    }
-    // Also if it is not active: its entry may still be applied.
-    match quota::set(app, AlarmAction::Deactivate).await {
-        Ok(()) => tracing::info!("the NOSPACE alarm for the disk of this member is off"),
-        Err(error) => {
-            causes.only_disks.store(true, Ordering::Relaxed);
-            tracing::warn!(%error, "the NOSPACE alarm could not be switched off");
-        }
     }
 }

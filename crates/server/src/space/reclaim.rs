@@ -1,19 +1,17 @@
-//! Keeps this member's store below its quota without an operator. It warns before the quota is
-//! reached, gives the space of deleted data back to the disk, and ends the NOSPACE alarm of this
-//! member once there is room again, unless a client has raised it. The leader also ends the alarms
-//! of removed members, which nobody else would.
+//! Keeps this member's store below its quota without an operator. The task warns before the quota is
+//! reached, and defragments the store to return the space of deleted data to the disk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_api::peer::ChainRequest;
 use kelson_api::peer::side_client::SideClient;
 use kelson_storage::{DefragmentError, Reader, StoreMaintenance};
 use tokio::time::MissedTickBehavior;
 
-use super::{DEFRAGMENTING, SpaceState, quota};
+use super::alarm::ROOM_AGAIN;
+use super::state::{DEFRAGMENTING, SpaceState, has_alarm, is_raised};
 use crate::app::App;
 
 /// Time between two checks.
@@ -21,12 +19,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// From this share of the quota on, the member warns, and rewrites files to free space. Unit:
 /// percent.
 const NEARLY_FULL: i64 = 80;
-/// The alarm ends below this share. The distance to the quota keeps it from returning at once.
-/// Unit: percent.
-const ROOM_AGAIN: i64 = 90;
-/// The alarm ends after so many checks that found room. By then, a script has seen the alarm that
-/// it wants to end.
-const CALM_CHECKS: u32 = 3;
 /// Files are rewritten if this share of the quota was freed since the last time. Unit: percent.
 const FREED: i64 = 5;
 /// Without an alarm, files are rewritten after at least this many checks, which is an hour: the
@@ -45,14 +37,7 @@ pub(crate) async fn run(app: App, state: Arc<SpaceState>) {
     let mut space = Space::new(app.limits.quota_backend_bytes);
     loop {
         tick.tick().await;
-        end_alarms_of_removed_members(&app).await;
-        let causes = &state.alarm_causes;
-        // Read before the alarm, because the start sets it after it has seen the alarm.
-        let is_from_before = causes.earlier_start.load(Ordering::Acquire);
-        let is_raised = quota::is_raised(&app);
-        if is_from_before && !is_raised {
-            causes.earlier_start.store(false, Ordering::Relaxed);
-        }
+        let is_raised = is_raised(&app);
         let sizes = app.reader.sizes();
         if space.should_warn(sizes.total) {
             tracing::warn!(
@@ -66,8 +51,7 @@ pub(crate) async fn run(app: App, state: Arc<SpaceState>) {
         let is_pressed = app.node.disk_room() < super::disk::ROOM_AGAIN
             || app.reader.keys_fill() >= NEARLY_FULL
                 && StoreMaintenance::of(&app.reader).has_sparse_leaves();
-        let relieves =
-            is_pressed && space.should_relieve(sizes.in_use, quota::has_alarm(&app), chance);
+        let relieves = is_pressed && space.should_relieve(sizes.in_use, has_alarm(&app), chance);
         if space.should_rewrite(sizes.total, sizes.in_use, is_raised, chance) || relieves {
             wait_for_others(&app, &state).await;
             let maintenance = StoreMaintenance::of(&app.reader);
@@ -84,20 +68,6 @@ pub(crate) async fn run(app: App, state: Arc<SpaceState>) {
                 }
                 Ok(Ok(false) | Err(DefragmentError::Stopped(_))) | Err(_) => {}
                 Ok(Err(error)) => tracing::warn!(%error, "defragmentation failed"),
-            }
-        }
-        let is_own = is_from_before || causes.quota.load(Ordering::Relaxed);
-        let could_end = is_raised && is_own && !causes.disks.load(Ordering::Relaxed);
-        let could_end = could_end && app.reader.keys_fill() < ROOM_AGAIN;
-        if space.should_end_alarm(app.reader.charged_bytes(), could_end) {
-            // Cleared first: a write that is refused from now on raises the alarm again.
-            causes.quota.store(false, Ordering::Relaxed);
-            match quota::set(&app, AlarmAction::Deactivate).await {
-                Ok(()) => tracing::info!("there is room again: the NOSPACE alarm has ended"),
-                Err(error) => {
-                    causes.quota.store(true, Ordering::Relaxed);
-                    tracing::warn!(%error, "the NOSPACE alarm could not be ended");
-                }
             }
         }
     }
@@ -120,24 +90,11 @@ async fn wait_for_others(app: &App, state: &SpaceState) {
         let mut others = Vec::from_iter(app.reader.members().iter().map(|member| member.id));
         others.retain(|id| *id != app.node.status().member_id);
         let asked = Vec::from_iter(others.into_iter().map(is_busy));
-        if quota::is_raised(app) || !futures::future::join_all(asked).await.contains(&true) {
+        if is_raised(app) || !futures::future::join_all(asked).await.contains(&true) {
             return;
         }
         state.is_defragmenting.store(false, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(500 + getrandom::u64().unwrap_or(0) % 1000)).await;
-    }
-}
-
-async fn end_alarms_of_removed_members(app: &App) {
-    if !app.node.status().is_leader {
-        return;
-    }
-    let removed = app.reader.removed_members();
-    for alarm in app.reader.alarms().iter().filter(|alarm| removed.contains(&alarm.member_id)) {
-        let ended = quota::set_alarm(app, *alarm, AlarmAction::Deactivate).await;
-        if let Err(error) = ended {
-            tracing::warn!(%error, "the alarm of a removed member could not be ended");
-        }
     }
 }
 
@@ -184,7 +141,6 @@ struct Space {
     rest: u32,
     /// The finished compaction at the last check.
     finished_compaction: i64,
-    calm_checks: u32,
 }
 
 impl Space {
@@ -199,7 +155,6 @@ impl Space {
             relieved: (-1, 0),
             rest: 0,
             finished_compaction: -1,
-            calm_checks: 0,
         }
     }
 
@@ -266,16 +221,6 @@ impl Space {
 
     fn rest_after(&mut self, rewrite: Duration) {
         self.rest = (rewrite * REST).div_duration_f64(CHECK_INTERVAL) as u32;
-    }
-
-    /// Whether an alarm that could end has had room for long enough.
-    fn should_end_alarm(&mut self, total: i64, could_end: bool) -> bool {
-        if !could_end || self.reaches(total, ROOM_AGAIN) {
-            self.calm_checks = 0;
-            return false;
-        }
-        self.calm_checks += 1;
-        self.calm_checks >= CALM_CHECKS
     }
 }
 
@@ -361,14 +306,5 @@ mod tests {
             assert!(!space.should_rewrite(900, 500, false, removing));
             assert!(space.should_rewrite(900, 800, false, later));
         }
-    }
-
-    #[test]
-    fn an_alarm_ends_after_a_time_with_room() {
-        let mut space = Space::new(1000);
-        let found = [(899, true), (899, true), (900, true), (899, true), (899, true), (899, true)];
-        let ended = found.map(|(total, raised)| space.should_end_alarm(total, raised));
-        assert_eq!(ended, [false, false, false, false, false, true]);
-        assert!(!space.should_end_alarm(0, false), "there is none");
     }
 }

@@ -38,6 +38,7 @@ pub(super) async fn read_slice<S: WatchSource>(
     loop {
         let is_recent = source.is_recent(first_wanted(&interests));
         let readers = if is_recent { &hub.readers.feed } else { &hub.readers.history };
+        let readers = readers.for_connection(&connection_budget);
         let source = source.clone();
         let interests = Arc::clone(&interests);
         let gauges = Arc::clone(&gauges);

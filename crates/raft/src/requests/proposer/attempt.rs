@@ -1,6 +1,6 @@
-//! One attempt to get a batch into the log. It is bound to a term, so the first applied entry of a later
-//! term settles it: a command that is not applied by then is lost, and is proposed again. Until then, a
-//! batch whose answer was lost goes to the same leader again (`repeats`).
+//! One attempt to get a batch into the log. An attempt is bound to a term, so the first applied entry of
+//! a later term decides its outcome: a command that is not applied by then is lost, and is proposed again.
+//! Until then, a batch whose reply was lost is sent to the same leader again (see `repeats`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,14 +24,14 @@ use crate::storage::state_machine::Raft;
 
 const UNKNOWN: ProposeError = ProposeError::Unknown(Error::TimeoutLeaderFailure);
 
-/// The pause before a batch is sent again doubles from the first to the longest.
+/// The initial and the maximum backoff before a batch is sent again. The backoff doubles each time.
 const REPEAT_PAUSE_FIRST: Duration = Duration::from_millis(5);
 const REPEAT_PAUSE_MAX: Duration = Duration::from_millis(200);
 
 pub(super) struct Attempt {
     proposer: Arc<Proposer>,
     reader: Reader,
-    /// The last snapshot before it.
+    /// The last snapshot that was installed before this attempt began.
     installed: LogId,
     term: Term,
     batch: Batch,
@@ -63,7 +63,7 @@ impl Attempt {
         }
     }
 
-    /// Sends the batch to the leader. `permit` is released when that has answered or is replaced.
+    /// Sends the batch to the leader. `permit` is released when the leader has replied or is replaced.
     pub(super) async fn forward(
         self,
         forwarder: Forwarder,
@@ -94,8 +94,9 @@ impl Attempt {
             }
             Err(unknown @ ProposeError::Unknown(_)) => {
                 drop(permit);
-                // A later leader has committed the batch by then, or most likely never will. The same
-                // leader still may: the local apply or the deadline then answers the callers.
+                // After the barrier, a later leader has committed the batch or most likely never will.
+                // The same leader may still commit it: the local apply or the deadline then answers
+                // the callers.
                 if reads.barrier().await.is_ok() && progress.voted_term() > self.term.0 {
                     self.fail(unknown);
                 }
@@ -134,7 +135,7 @@ impl Attempt {
         }
     }
 
-    /// Gives one entry to consensus: the encoded batch, unless there is another `entry` for it.
+    /// Submits one entry to openraft: `entry` if it is given, and otherwise the encoded batch.
     /// `permit` is released when the entry is applied or refused.
     pub(super) async fn append(
         self,
@@ -148,9 +149,9 @@ impl Attempt {
         let responder = CallbackResponder::new(move |result: ClientWriteResult<TypeConfig>| {
             match result {
                 Ok(_) => {}
-                // Refused before it was appended.
+                // openraft refused the entry before appending it.
                 Err(ClientWriteError::ForwardToLeader(_)) => self.requeue(),
-                // It has left this log, but another leader may still commit it.
+                // The entry was truncated from this log, but another leader may still commit it.
                 Err(ClientWriteError::LogEntryDiscarded(_)) => drop(tokio::spawn(self.retry())),
                 Err(_) => self.fail(ProposeError::Unknown(Error::Timeout)),
             }
@@ -167,7 +168,7 @@ impl Attempt {
         let Proposer { progress, limits, waiters, retried, retried_term, .. } = &*self.proposer;
         let settled =
             tokio::time::timeout(limits.timeout, progress.until_applied_after(self.term)).await;
-        // A snapshot does not tell which commands it has.
+        // If a snapshot was installed meanwhile, it is unknown whether it includes the commands.
         if settled.is_err() || self.reader.installed() != self.installed {
             return self.fail(UNKNOWN);
         }

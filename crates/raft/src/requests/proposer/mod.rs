@@ -1,12 +1,12 @@
-//! Accepts commands and brings them into the log. Admitted commands wait in two bounded queues; one
-//! task batches them into entries and gives these to the local log if this member leads, or else to
-//! the leader. A batch is what arrived while earlier entries were in flight, or while `group_commit`
-//! waited. Results do not return this way: after the local apply, `waiters` finds the caller by
-//! request id.
+//! Accepts commands and brings them into the log. Admitted commands wait in a bounded fair queue, so
+//! that the connections of clients share each round of replication by bytes. One task batches the
+//! commands into entries, and appends the entries to the local log if this member leads, or else
+//! forwards them to the leader. A batch consists of the commands that arrived while earlier entries
+//! were in flight, or while `group_commit` waited. Results take another path: after the local apply,
+//! `waiters` finds the caller by request id.
 
 mod attempt;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -26,6 +26,7 @@ use crate::core::ids::Term;
 use crate::core::progress::Progress;
 use crate::core::propose_error::ProposeError;
 use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
+use crate::fair::{Capacity, FairQueue, Flow, Held};
 use crate::hooks::EntryOf;
 use crate::requests::forward::Forwarder;
 use crate::requests::group_commit::GroupCommit;
@@ -40,29 +41,33 @@ const BATCH_COMMANDS: usize = 256;
 const BATCH_BYTES: usize = 256 * 1024;
 /// Maximum number of entries in flight. More would make batches smaller without adding throughput.
 const ENTRIES_IN_FLIGHT: usize = 4;
-/// Maximum number of queued client commands; about four seconds of work at full speed.
-const NORMAL_QUEUE: usize = 65_536;
-/// Maximum number of queued urgent commands (lease revocations, compactions).
-const URGENT_QUEUE: usize = 16_384;
+/// The cost of a command in the fair queue, in addition to its size. Small commands then fill an entry
+/// at the same total cost as large ones. Unit: bytes.
+const COMMAND_COST: usize = BATCH_BYTES / BATCH_COMMANDS;
+/// Maximum number of queued commands; the common part is about four seconds of work at full speed.
+const QUEUE: Capacity = Capacity { common: 65_536, reserve: 16_384 };
 /// Maximum total size in bytes of the commands that wait to be applied. It also limits each request.
 pub(crate) const BYTES_IN_FLIGHT: usize = 256 * 1024 * 1024;
-/// Clients are refused when more than this number of committed entries is not yet applied. Source:
-/// etcd.
+const IN_FLIGHT: Capacity = Capacity { common: BYTES_IN_FLIGHT, reserve: BYTES_IN_FLIGHT / 4 };
+/// Clients are refused when more than this number of committed entries is not yet applied. The number
+/// is etcd's.
 const APPLY_GAP: u64 = 5_000;
 /// Interval of the check for callers whose deadline has passed.
 const EXPIRE_EVERY: Duration = Duration::from_millis(100);
 /// Pause after an entry was refused because the assumed leader does not lead.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 
-/// The member stops before the outcome of a command is known.
+/// The error if the member stops before the outcome of a command is known.
 const STOPPED: ProposeError = ProposeError::Unknown(Error::Stopped);
 
-/// The queue for a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Urgency {
-    Normal,
-    /// Goes first, and is still admitted when clients are refused, because it frees resources.
-    Urgent,
+/// The source of a command. The default is this member itself.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Source {
+    /// The client whose permissions apply; `None` = no permissions are checked.
+    pub(crate) auth_info: Option<AuthInfo>,
+    pub(crate) flow: Flow,
+    /// The result of `Reader::apply_cost` for the command.
+    pub(crate) apply_cost: usize,
 }
 
 /// Limits from the configuration.
@@ -76,13 +81,15 @@ pub(crate) struct ProposerLimits {
 
 struct QueuedCommand {
     command: Command,
+    /// The size of the encoded command.
     bytes: usize,
+    /// The result of `Reader::apply_cost`, which counts toward the size of a batch.
+    apply_cost: usize,
 }
 
 #[derive(Default)]
-struct Queues {
-    urgent: VecDeque<QueuedCommand>,
-    normal: VecDeque<QueuedCommand>,
+struct Queue {
+    commands: FairQueue<QueuedCommand>,
     is_closed: bool,
 }
 
@@ -91,16 +98,16 @@ pub struct Proposer {
     member_id: u64,
     limits: ProposerLimits,
     pub(crate) entry_of: EntryOf,
-    queues: Mutex<Queues>,
+    queue: Mutex<Queue>,
     arrived: Notify,
     pub(crate) group: GroupCommit,
     bytes_in_flight: AtomicUsize,
-    /// Set when an entry was refused since the last batch was made.
+    /// Whether an entry was refused since the last batch was made.
     was_refused: AtomicBool,
     failed: AtomicU64,
-    /// Commands that were lost with a leader and proposed again.
+    /// The number of commands that were lost with a leader and proposed again.
     pub(crate) retried: AtomicU64,
-    /// The last term of which proposals were retried.
+    /// The last term whose lost proposals were retried.
     retried_term: AtomicU64,
     next_request_id: AtomicU64,
     waiters: Arc<Waiters>,
@@ -158,7 +165,7 @@ impl Proposer {
             member_id,
             limits,
             entry_of,
-            queues: Mutex::default(),
+            queue: Mutex::default(),
             arrived: Notify::new(),
             group: GroupCommit::new(progress.clone()),
             bytes_in_flight: AtomicUsize::new(0),
@@ -176,24 +183,17 @@ impl Proposer {
 
     /// Puts a command into the log and returns its result after the local apply.
     ///
-    /// `auth_info` is the client whose permissions apply; `None` = this member itself.
-    ///
     /// Cancel safe: a command whose future is dropped while it is queued is not proposed. After
     /// that its outcome is unknown.
-    pub(crate) async fn propose(
-        &self,
-        auth_info: Option<AuthInfo>,
-        op: Op,
-        urgency: Urgency,
-    ) -> ProposalResult {
-        let result = self.propose_uncounted(auth_info, op, urgency).await;
+    pub(crate) async fn propose(&self, source: Source, op: Op) -> ProposalResult {
+        let result = self.propose_uncounted(source, op).await;
         if result.is_err() {
             self.failed.fetch_add(1, Ordering::Relaxed);
         }
         result
     }
 
-    /// Like an urgent `propose`, but the command enters only this member's log, and only while it
+    /// Like `propose`, but the command skips the queue, and enters only this member's log, and only while it
     /// leads `term`. It is never forwarded or queued again. For decisions that only the current
     /// leader may make.
     pub(crate) async fn propose_as_leader(
@@ -205,7 +205,7 @@ impl Proposer {
     ) -> ProposalResult {
         let request_id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let command = Command { request_id, origin: self.member_id, auth_info: None, op: Some(op) };
-        let admitted = self.admit(command.encoded_len(), Urgency::Urgent);
+        let admitted = self.admit(command.encoded_len(), true);
         admitted.map_err(ProposeError::NotProposed)?;
         let deadline = Instant::now() + self.limits.timeout;
         let leader_changes = self.status.borrow().leader_changes;
@@ -244,22 +244,25 @@ impl Proposer {
         (self.waiters.len() as u64, self.failed.load(Ordering::Relaxed))
     }
 
-    async fn propose_uncounted(
-        &self,
-        auth_info: Option<AuthInfo>,
-        op: Op,
-        urgency: Urgency,
-    ) -> ProposalResult {
+    /// Whether the commands of a connection wait behind more than a whole round of its client's commands.
+    pub(crate) fn is_backlogged(&self, flow: Flow) -> bool {
+        let backlog = self.queue.lock().commands.backlog(flow);
+        backlog.connection > 0 && backlog.client > ENTRIES_IN_FLIGHT * BATCH_BYTES
+    }
+
+    async fn propose_uncounted(&self, source: Source, op: Op) -> ProposalResult {
+        let Source { auth_info, flow, apply_cost } = source;
+        let frees_resources = matches!(op, Op::LeaseRevoke(_) | Op::Compaction(_) | Op::Alarm(_));
         let request_id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let command = Command { request_id, origin: self.member_id, auth_info, op: Some(op) };
         let bytes = command.encoded_len();
-        self.admit(bytes, urgency).map_err(ProposeError::NotProposed)?;
+        self.admit(bytes, frees_resources).map_err(ProposeError::NotProposed)?;
         let deadline = Instant::now() + self.limits.timeout;
         let leader_changes = self.status.borrow().leader_changes;
         let answer = self.waiters.add(request_id, deadline, leader_changes);
         let _waiter_guard = WaiterGuard { waiters: &self.waiters, request_id };
         let _pending = self.group.join(1, bytes);
-        let queued = self.enqueue(QueuedCommand { command, bytes }, urgency);
+        let queued = self.enqueue(flow, QueuedCommand { command, bytes, apply_cost });
         queued.map_err(ProposeError::NotProposed)?;
         // The sender is dropped without an answer only when the member stops.
         answer.await.unwrap_or(Err(STOPPED))
@@ -270,7 +273,7 @@ impl Proposer {
         self.disk_room(reader) == 0
     }
 
-    /// The free bytes of its disk beyond the reserve.
+    /// The free bytes of this member's disk beyond the reserve.
     pub(crate) fn disk_room(&self, reader: &Reader) -> u64 {
         if !self.log.can_grow() {
             return 0;
@@ -280,7 +283,7 @@ impl Proposer {
             .map_or(u64::MAX, |space| space.free_bytes.saturating_sub(space.wanted_bytes))
     }
 
-    fn admit(&self, bytes: usize, urgency: Urgency) -> Result<(), Error> {
+    fn admit(&self, bytes: usize, frees_resources: bool) -> Result<(), Error> {
         if bytes > self.limits.max_request_bytes {
             return Err(Error::RequestTooLarge);
         }
@@ -290,31 +293,31 @@ impl Proposer {
         if self.progress.disk.is_exhausted() {
             return Err(Error::NoLeader);
         }
-        // Urgent commands free resources, so their limit is higher. Source: etcd.
-        let gap_limit = if urgency == Urgency::Urgent { 2 * APPLY_GAP } else { APPLY_GAP };
+        // As in etcd, the limit is higher for commands that free resources.
+        let gap_limit = if frees_resources { 2 * APPLY_GAP } else { APPLY_GAP };
         let gap = self.progress.committed().saturating_sub(self.progress.applied());
-        let in_flight = self.bytes_in_flight.load(Ordering::Relaxed);
-        if gap > gap_limit || in_flight.saturating_add(bytes) > BYTES_IN_FLIGHT {
-            return Err(Error::TooManyRequests);
-        }
-        Ok(())
+        if gap > gap_limit { Err(Error::TooManyRequests) } else { Ok(()) }
     }
 
-    fn enqueue(&self, queued: QueuedCommand, urgency: Urgency) -> Result<(), Error> {
+    fn enqueue(&self, flow: Flow, queued: QueuedCommand) -> Result<(), Error> {
         let bytes = queued.bytes;
         {
-            let mut queues = self.queues.lock();
-            if queues.is_closed {
+            let Queue { commands, is_closed } = &mut *self.queue.lock();
+            if *is_closed {
                 return Err(Error::Stopped);
             }
-            let (queue, max_length) = match urgency {
-                Urgency::Normal => (&mut queues.normal, NORMAL_QUEUE),
-                Urgency::Urgent => (&mut queues.urgent, URGENT_QUEUE),
+            let held = commands.backlog(flow);
+            let held_commands = Held {
+                connection: held.connection / COMMAND_COST,
+                client: held.client / COMMAND_COST,
             };
-            if queue.len() >= max_length {
+            let in_flight = self.bytes_in_flight.load(Ordering::Relaxed) + bytes;
+            if !IN_FLIGHT.admits(in_flight, held)
+                || !QUEUE.admits(commands.count() + 1, held_commands)
+            {
                 return Err(Error::TooManyRequests);
             }
-            queue.push_back(queued);
+            commands.push(flow, COMMAND_COST + bytes + queued.apply_cost, queued);
             self.bytes_in_flight.fetch_add(bytes, Ordering::Relaxed);
         }
         self.arrived.notify_one();
@@ -323,7 +326,7 @@ impl Proposer {
 
     /// Refuses new commands and fails the waiting ones.
     pub(crate) fn close(&self) {
-        self.queues.lock().is_closed = true;
+        self.queue.lock().is_closed = true;
         self.arrived.notify_one();
         self.waiters.fail_all(Error::Stopped);
     }
@@ -370,7 +373,7 @@ impl Proposer {
             };
             let is_mixed = binaries.is_mixed();
             let (batch, entries) = if is_mixed {
-                self.one_by_one(&binaries.reader, batch)
+                self.entries_for_etcd(&binaries.reader, batch)
             } else {
                 (batch, Vec::new())
             };
@@ -396,8 +399,8 @@ impl Proposer {
         }
     }
 
-    /// The commands that a mixed cluster may apply, and the entry for each. The callers of the others fail.
-    fn one_by_one(
+    /// Returns the commands that have a form for etcd, and the entry for each. The other commands fail.
+    fn entries_for_etcd(
         &self,
         reader: &Reader,
         mut batch: Vec<QueuedCommand>,
@@ -462,27 +465,25 @@ impl Proposer {
     }
 
     fn is_closed(&self) -> bool {
-        self.queues.lock().is_closed
+        self.queue.lock().is_closed
     }
 
-    /// The next batch of commands, urgent ones first, without those whose callers are gone.
+    /// The next batch of commands in the order of the fair queue, without those whose callers are gone.
     fn next_batch(&self) -> Option<Vec<QueuedCommand>> {
         loop {
             let mut batch = Vec::new();
             let mut bytes = 0;
+            let mut size = 0;
             {
-                let mut queues = self.queues.lock();
-                let Queues { urgent, normal, .. } = &mut *queues;
-                for queue in [urgent, normal] {
-                    while let Some(next) = queue.front() {
-                        let is_full = batch.len() >= BATCH_COMMANDS
-                            || (!batch.is_empty() && bytes + next.bytes > BATCH_BYTES);
-                        if is_full {
-                            break;
-                        }
-                        bytes += next.bytes;
-                        batch.extend(queue.pop_front());
+                let commands = &mut self.queue.lock().commands;
+                while batch.len() < BATCH_COMMANDS {
+                    let Some((ticket, _, next)) = commands.iter().next() else { break };
+                    size += next.bytes + next.apply_cost;
+                    if size > BATCH_BYTES && !batch.is_empty() {
+                        break;
                     }
+                    bytes += next.bytes;
+                    batch.extend(commands.take(ticket));
                 }
             }
             if batch.is_empty() {
@@ -501,13 +502,13 @@ impl Proposer {
     /// Puts commands that entered no log back at the head of the queue, for the next leader.
     fn requeue(&self, batch: Batch) {
         self.waiters.mark_unproposed(batch.commands.iter().map(|command| command.request_id));
-        let mut queues = self.queues.lock();
-        for command in batch.commands.into_iter().rev() {
+        let mut queue = self.queue.lock();
+        for command in batch.commands {
             let bytes = command.encoded_len();
             self.bytes_in_flight.fetch_add(bytes, Ordering::Relaxed);
-            queues.normal.push_front(QueuedCommand { command, bytes });
+            queue.commands.push_front(QueuedCommand { command, bytes, apply_cost: 0 });
         }
-        drop(queues);
+        drop(queue);
         self.was_refused.store(true, Ordering::Relaxed);
         // Wake the batching task: no further command may arrive to do so.
         self.arrived.notify_one();

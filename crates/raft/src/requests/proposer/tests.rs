@@ -8,6 +8,9 @@ use tempfile::TempDir;
 use super::*;
 use crate::core::ids::{MemberId, Term};
 
+const FLOOD: Flow = Flow { client: 1, connection: 1 };
+const MODEST: Flow = Flow { client: 1, connection: 2 };
+
 /// A proposer without consensus: queued commands stay queued.
 struct Rig {
     proposer: Arc<Proposer>,
@@ -58,7 +61,7 @@ fn put(value_bytes: usize) -> Op {
 fn queued_put(request_id: u64, value_bytes: usize) -> QueuedCommand {
     let command = Command { request_id, origin: 1, auth_info: None, op: Some(put(value_bytes)) };
     let bytes = command.encoded_len();
-    QueuedCommand { command, bytes }
+    QueuedCommand { command, bytes, apply_cost: 0 }
 }
 
 impl Rig {
@@ -67,11 +70,11 @@ impl Rig {
         &self,
         id: u64,
         bytes: usize,
-        urgency: Urgency,
+        flow: Flow,
     ) -> tokio::sync::oneshot::Receiver<ProposalResult> {
         let deadline = Instant::now() + Duration::from_secs(3600);
         let receiver = self.proposer.waiters.add(id, deadline, 0);
-        self.proposer.enqueue(queued_put(id, bytes), urgency).expect("there is room");
+        self.proposer.enqueue(flow, queued_put(id, bytes)).expect("there is room");
         receiver
     }
 
@@ -84,12 +87,10 @@ impl Rig {
 #[tokio::test]
 async fn full_queues_turn_callers_away() {
     let rig = rig(Duration::from_secs(60));
-    for id in 0..URGENT_QUEUE as u64 {
-        rig.proposer.enqueue(queued_put(id, 0), Urgency::Urgent).expect("below the bound");
-    }
-    let over = rig.proposer.enqueue(queued_put(0, 0), Urgency::Urgent);
-    assert_eq!(over, Err(Error::TooManyRequests));
-    rig.proposer.enqueue(queued_put(0, 0), Urgency::Normal).expect("the other queue has room");
+    let enqueue = |flow| rig.proposer.enqueue(flow, queued_put(0, 0));
+    (0..QUEUE.common).for_each(|_| enqueue(FLOOD).expect("below the bound"));
+    assert_eq!(enqueue(FLOOD), Err(Error::TooManyRequests));
+    enqueue(MODEST).expect("the reserve has room for another connection");
     // No caller waits for these commands, so none is proposed and their bytes are released.
     assert!(rig.next_ids().is_empty());
     assert_eq!(rig.proposer.bytes_in_flight.load(Ordering::Relaxed), 0);
@@ -99,38 +100,39 @@ async fn full_queues_turn_callers_away() {
 async fn a_long_apply_gap_stops_clients_before_housekeeping() {
     let rig = rig(Duration::from_secs(60));
     rig.proposer.progress.set_committed(APPLY_GAP);
-    assert_eq!(rig.proposer.admit(1, Urgency::Normal), Ok(()));
+    assert_eq!(rig.proposer.admit(1, false), Ok(()));
     rig.proposer.progress.set_committed(APPLY_GAP + 1);
-    assert_eq!(rig.proposer.admit(1, Urgency::Normal), Err(Error::TooManyRequests));
-    assert_eq!(rig.proposer.admit(1, Urgency::Urgent), Ok(()));
+    assert_eq!(rig.proposer.admit(1, false), Err(Error::TooManyRequests));
+    assert_eq!(rig.proposer.admit(1, true), Ok(()));
     rig.proposer.progress.set_committed(2 * APPLY_GAP + 1);
-    assert_eq!(rig.proposer.admit(1, Urgency::Urgent), Err(Error::TooManyRequests));
+    assert_eq!(rig.proposer.admit(1, true), Err(Error::TooManyRequests));
 }
 
 #[tokio::test]
 async fn bytes_in_flight_are_bounded() {
     let rig = rig(Duration::from_secs(60));
-    rig.proposer.bytes_in_flight.store(BYTES_IN_FLIGHT - 10, Ordering::Relaxed);
-    assert_eq!(rig.proposer.admit(10, Urgency::Normal), Ok(()));
-    assert_eq!(rig.proposer.admit(11, Urgency::Normal), Err(Error::TooManyRequests));
-    assert_eq!(rig.proposer.admit(1_000_001, Urgency::Normal), Err(Error::RequestTooLarge));
+    let enqueue = |flow| rig.proposer.enqueue(flow, queued_put(0, 1 << 20));
+    let accepted = std::iter::from_fn(|| enqueue(FLOOD).ok()).count();
+    assert_eq!(accepted, 255);
+    enqueue(MODEST).expect("the reserve has room for another connection");
+    assert_eq!(rig.proposer.admit(1_000_001, false), Err(Error::RequestTooLarge));
 }
 
 #[tokio::test]
-async fn batches_take_urgent_first_and_end_at_their_bounds() {
+async fn batches_take_each_connection_in_turn_and_end_at_their_bounds() {
     let rig = rig(Duration::from_secs(60));
     let mut callers = Vec::new();
     for id in 0..300 {
-        callers.push(rig.enqueue(id, 1, Urgency::Normal));
+        callers.push(rig.enqueue(id, 1, FLOOD));
     }
-    callers.push(rig.enqueue(1000, 1, Urgency::Urgent));
+    callers.push(rig.enqueue(1000, 1, MODEST));
     let first = rig.next_ids();
     assert_eq!(first.len(), BATCH_COMMANDS);
-    assert_eq!(first[..3], [1000, 0, 1]);
+    assert!(first[..4].contains(&1000), "{first:?}");
     assert_eq!(rig.next_ids(), (255..300).collect::<Vec<u64>>());
     // A command larger than the batch limit gets its own batch.
     for (id, bytes) in [(1, 10), (2, BATCH_BYTES + 1), (3, 10)] {
-        callers.push(rig.enqueue(2000 + id, bytes, Urgency::Normal));
+        callers.push(rig.enqueue(2000 + id, bytes, FLOOD));
     }
     assert_eq!([rig.next_ids(), rig.next_ids(), rig.next_ids()], [[2001], [2002], [2003]]);
     assert!(rig.proposer.next_batch().is_none());
@@ -139,9 +141,9 @@ async fn batches_take_urgent_first_and_end_at_their_bounds() {
 #[tokio::test]
 async fn a_queued_command_dies_with_its_caller() {
     let rig = rig(Duration::from_secs(60));
-    let mut leaving = Box::pin(rig.proposer.propose(None, put(1), Urgency::Normal));
+    let mut leaving = Box::pin(rig.proposer.propose(Source::default(), put(1)));
     assert!(futures::poll!(&mut leaving).is_pending());
-    let _staying = rig.enqueue(7, 1, Urgency::Normal);
+    let _staying = rig.enqueue(7, 1, FLOOD);
     drop(leaving);
     assert_eq!(rig.next_ids(), [7]);
 }
@@ -150,25 +152,25 @@ async fn a_queued_command_dies_with_its_caller() {
 async fn without_a_leader_a_proposal_is_surely_not_accepted() {
     let rig = rig(Duration::ZERO);
     let expiring = tokio::spawn(rig.proposer.clone().expire());
-    let outcome = rig.proposer.propose(None, put(1), Urgency::Normal).await;
+    let outcome = rig.proposer.propose(Source::default(), put(1)).await;
     let expired = ProposeError::NotProposed(Error::ProposalNotAccepted);
     assert_eq!(outcome.expect_err("nobody leads"), expired);
     assert!(rig.proposer.next_batch().is_none(), "and is not proposed later");
     rig.proposer.close();
     expiring.await.expect("ends after close");
-    let outcome = rig.proposer.propose(None, put(1), Urgency::Normal).await;
+    let outcome = rig.proposer.propose(Source::default(), put(1)).await;
     assert_eq!(outcome.expect_err("closed"), ProposeError::NotProposed(Error::Stopped));
 }
 
 #[tokio::test]
 async fn refused_entries_go_first() {
     let rig = rig(Duration::from_secs(60));
-    let _callers: Vec<_> = (1..=3).map(|id| rig.enqueue(id, 1, Urgency::Normal)).collect();
+    let _callers: Vec<_> = (1..=3).map(|id| rig.enqueue(id, 1, FLOOD)).collect();
     let batch = |batch: Vec<QueuedCommand>| Batch {
         commands: batch.into_iter().map(|queued| queued.command).collect(),
     };
     let taken = batch(rig.proposer.next_batch().expect("three wait"));
-    let _late = rig.enqueue(4, 1, Urgency::Normal);
+    let _late = rig.enqueue(4, 1, FLOOD);
     rig.proposer.requeue(taken);
     let again = rig.proposer.next_batch().expect("they came back");
     let ids: Vec<u64> = again.iter().map(|queued| queued.command.request_id).collect();

@@ -18,7 +18,7 @@ use tonic::body::Body;
 use super::browse::Page;
 use super::{Reporter, Viewer, needs_certificate};
 use crate::auth::authenticator::Credentials;
-use crate::clients::client::Remote;
+use crate::clients::remote::Remote;
 use crate::gateway::Gateway;
 use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
 use crate::net::plain_http::{

@@ -26,7 +26,7 @@ use super::noted::NotedWriter;
 use super::rules::ConnectionRules;
 use super::stream::{AcceptedStream, TLS_HANDSHAKE};
 use super::{ClientCommonName, HttpResponse};
-use crate::clients::client::Remote;
+use crate::clients::remote::Remote;
 use crate::net::shutdown::Shutdown;
 
 /// Longest TLS handshake.

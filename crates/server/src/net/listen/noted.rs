@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::AsyncWrite;
 
-use crate::clients::client::Remote;
+use crate::clients::remote::Remote;
 use crate::net::shutdown::{RequestGuard, Shutdown};
 
 pub(super) struct NotedWriter<W> {

@@ -85,8 +85,9 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         revision: i64,
     ) -> Result<WatcherKey, CreateError> {
         let bytes = WATCHER_BYTES + request.key.len() + request.range_end.len();
+        self.connection_budget.note_prefix(&request.key);
         let Some(reservation) = self.connection_budget.try_reserve(Use::Stream, bytes) else {
-            self.connection_budget.budget.refuse();
+            self.connection_budget.refuse();
             return Err(CreateError::TooMany);
         };
         let watcher_key = self.watchers.create(request, revision)?;

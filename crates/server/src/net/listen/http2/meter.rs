@@ -13,7 +13,7 @@ use super::time_slices::TimeSlices;
 use crate::clients::Activity;
 use crate::clients::budget::{CHUNK, ConnectionBudget, Reservation, Use};
 use crate::clients::call::{Blockage, Call};
-use crate::clients::client::Remote;
+use crate::clients::remote::Remote;
 use crate::clients::stalls::Stalls;
 
 /// No proxy takes a shorter silence for an idle connection.
@@ -148,7 +148,7 @@ impl Meter {
         if is_renewal || accounting.queues.is_within_limits() {
             return Ok(reservation);
         }
-        Err(accounting.connection_budget.budget.refuse())
+        Err(accounting.connection_budget.refuse())
     }
 
     pub(super) fn send_state<T: Default>(

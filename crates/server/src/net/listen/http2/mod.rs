@@ -34,7 +34,7 @@ use self::meter::{CALL_BYTES, Meter};
 use self::work::{AwaitedReply, AwaitedResponse, Deadline, OpeningStream, Work, fields};
 use super::{ClientCommonName, HttpResponse, OverTls};
 use crate::clients::budget::Reservation;
-use crate::clients::client::Remote;
+use crate::clients::remote::Remote;
 use crate::net::counted_call::CountedCall;
 use crate::net::direct::{
     self, BodySender, DirectMethod, DirectRequest, PartialMessage, RequestSource,
