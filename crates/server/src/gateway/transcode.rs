@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::json;
 use crate::clients::budget::{CHUNK, Reservation, SMALL};
-use crate::net::direct::MESSAGE_HEADER;
+use crate::net::fast_path::MESSAGE_HEADER;
 
 /// A part of a JSON value or line.
 pub(super) struct Text {

@@ -14,7 +14,7 @@ use crate::clients::limited::Limit;
 use crate::clients::window::Sum;
 use crate::metrics::Metrics;
 use crate::metrics::grpc::{CODES, MethodMetrics};
-use crate::net::direct::MESSAGE_HEADER;
+use crate::net::fast_path::MESSAGE_HEADER;
 use crate::net::shutdown::{RequestGuard, Shutdown};
 
 /// Where calls are counted.

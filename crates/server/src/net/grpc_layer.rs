@@ -25,7 +25,7 @@ use crate::clients::call::Call;
 use crate::clients::remote::Remote;
 use crate::metrics::Metrics;
 use crate::net::counted_call::{CountedCall, Counters};
-use crate::net::direct::{DirectService, trailers};
+use crate::net::fast_path::{FastPathService, trailers};
 use crate::net::shutdown::Shutdown;
 
 /// Most values of `client-api-version` that get their own label. Others are counted as `unknown`,
@@ -36,24 +36,24 @@ const CLIENT_VERSIONS_MAX: usize = 16;
 #[derive(Clone)]
 pub(crate) struct GrpcService {
     routes: Routes,
-    direct: Arc<dyn DirectService>,
+    fast_path: Arc<dyn FastPathService>,
     counters: Arc<Counters>,
     client_versions: Arc<parking_lot::Mutex<Vec<String>>>,
 }
 
 impl GrpcService {
-    /// Wraps `routes`; `direct` serves some of their methods without them. Unary calls that take
+    /// Wraps `routes`; `fast_path` serves some of their methods without them. Unary calls that take
     /// longer than `slow` are logged.
     #[must_use]
     pub(crate) fn new(
-        (routes, direct): (Routes, Arc<dyn DirectService>),
+        (routes, fast_path): (Routes, Arc<dyn FastPathService>),
         metrics: Arc<Metrics>,
         shutdown: Shutdown,
         slow: Duration,
     ) -> Self {
         let routes = routes.prepare();
         let counters = Arc::new(Counters { metrics, activity: Arc::default(), shutdown, slow });
-        Self { routes, direct, counters, client_versions: Arc::default() }
+        Self { routes, fast_path, counters, client_versions: Arc::default() }
     }
 
     /// Records the calls in `activity`, and holds clients to its budget.
@@ -68,8 +68,8 @@ impl GrpcService {
     }
 
     /// The service of the calls that need no route.
-    pub(crate) fn direct(&self) -> &dyn DirectService {
-        &*self.direct
+    pub(crate) fn fast_path(&self) -> &dyn FastPathService {
+        &*self.fast_path
     }
 
     /// Begins to count a call; `None` if there is no such method.

@@ -1,11 +1,11 @@
 //! Everything between a socket and a service. `listen` accepts connections and `dial` opens them,
 //! both with the TLS of `kelson_net`. `grpc_layer` and `peer_layer` count the calls of clients and of
-//! other members; `direct` is the short way of the most frequent calls. `plain_http` has what the HTTP endpoints
+//! other members; `fast_path` is the short way of the most frequent calls. `plain_http` has what the HTTP endpoints
 //! share, and `shutdown` ends requests and connections in order.
 
 mod counted_call;
 pub(crate) mod dial;
-pub(crate) mod direct;
+pub(crate) mod fast_path;
 pub(crate) mod grpc_layer;
 pub(crate) mod listen;
 pub(crate) mod peer_layer;

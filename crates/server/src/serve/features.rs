@@ -11,7 +11,7 @@ use crate::diagnostics::{self, Reporter};
 use crate::events::EventFile;
 use crate::lease::Lessor;
 use crate::migration::{Migration, finalize, hand_back};
-use crate::net::direct::DirectService;
+use crate::net::fast_path::FastPathService;
 use crate::peers::leadership;
 use crate::peers::probes::Probes;
 use crate::restore::RestoreState;
@@ -82,7 +82,7 @@ impl Features {
 
     /// Creates the services for clients: the router and the fast path. Call it once, and pass the watch
     /// tasks to `tasks`.
-    pub(crate) fn client_services(&self) -> ((Routes, Arc<dyn DirectService>), WatchTasks) {
+    pub(crate) fn client_services(&self) -> ((Routes, Arc<dyn FastPathService>), WatchTasks) {
         let app = &self.app;
         let (watch, watch_tasks) = services::watch::server(app, &self.read_notices);
         let parts = ServiceParts {
@@ -92,12 +92,12 @@ impl Features {
             read_notices: Arc::clone(&self.read_notices),
             watch,
         };
-        let (routes, direct) = services::for_clients(app, parts);
+        let (routes, fast_path) = services::for_clients(app, parts);
         let routes = routes
             .add_service(hand_back::server(app))
             .add_service(finalize::server(app))
             .add_service(backups::service::server(app, self.backups.clone()))
             .add_service(diagnostics::service::server(&self.reporter));
-        ((routes, direct), watch_tasks)
+        ((routes, fast_path), watch_tasks)
     }
 }

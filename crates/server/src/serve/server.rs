@@ -175,7 +175,7 @@ impl Server {
         self.client_addresses.extend(served.map(|(_, is_tls)| (address.clone(), is_tls)));
         let http = self.http.clone();
         let grpc = self.grpc.subscribe();
-        let direct = (role != ClientRole::HttpOnly).then(|| grpc.clone());
+        let fast_path = (role != ClientRole::HttpOnly).then(|| grpc.clone());
         let app = Arc::clone(&self.app);
         let early_report = Arc::clone(&self.early_report);
         let handler = move |request: Request<tonic::body::Body>| {
@@ -221,7 +221,7 @@ impl Server {
         let rules = rules.refusing_grpc_during(self.standby.subscribe());
         let limit = Some(limit.clone());
         self.tasks
-            .spawn(listener.serve(rules, limit, self.shutdown.clone(), direct, handler).boxed());
+            .spawn(listener.serve(rules, limit, self.shutdown.clone(), fast_path, handler).boxed());
     }
 
     fn serve_metrics(&mut self, listener: Listener) {

@@ -10,7 +10,7 @@ use http::{HeaderMap, Request, Response};
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-use crate::net::direct::NOT_PROTOBUF;
+use crate::net::fast_path::NOT_PROTOBUF;
 
 /// Every service of this server, to tell an unknown method from an unknown service. Keep it in step
 /// with `services::for_clients`.

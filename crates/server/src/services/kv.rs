@@ -23,7 +23,7 @@ use crate::app::App;
 use crate::clients::blocking::BlockingPool;
 use crate::clients::budget::CHUNK;
 use crate::clients::call::{Audited, Call};
-use crate::net::direct::{ChunkEncoder, DirectReply};
+use crate::net::fast_path::{ChunkEncoder, FastPathReply};
 use crate::space::cost::{put_cost, txn_cost};
 use crate::space::quota::Quota;
 use crate::space::reserve::{is_vital_put, is_vital_txn};
@@ -208,7 +208,7 @@ fn parts<T>(request: Request<T>) -> (CallInfo, T) {
 fn respond<T: Message + Default>(
     call: &Call,
     response: T,
-    reply: fn(T) -> DirectReply,
+    reply: fn(T) -> FastPathReply,
 ) -> Result<Response<T>, Status> {
     let listed = std::mem::take(&mut call.notes().listed);
     if !call.takes_chunks.load(Relaxed) || listed.is_empty() && response.encoded_len() <= CHUNK {
@@ -230,7 +230,7 @@ impl Kv for KvService {
         respond(
             &Arc::clone(&info.call),
             self.answer_range(info, request).await?,
-            DirectReply::Range,
+            FastPathReply::Range,
         )
     }
 
@@ -257,7 +257,7 @@ impl Kv for KvService {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let (info, request) = parts(request);
-        respond(&Arc::clone(&info.call), self.answer_put(info, request).await?, DirectReply::Put)
+        respond(&Arc::clone(&info.call), self.answer_put(info, request).await?, FastPathReply::Put)
     }
 
     async fn delete_range(
@@ -268,13 +268,13 @@ impl Kv for KvService {
         respond(
             &Arc::clone(&info.call),
             self.answer_delete_range(info, request).await?,
-            DirectReply::DeleteRange,
+            FastPathReply::DeleteRange,
         )
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let (info, request) = parts(request);
-        respond(&Arc::clone(&info.call), self.answer_txn(info, request).await?, DirectReply::Txn)
+        respond(&Arc::clone(&info.call), self.answer_txn(info, request).await?, FastPathReply::Txn)
     }
 
     async fn compact(

@@ -13,9 +13,9 @@ pub(crate) mod cluster;
 mod commands;
 mod contender;
 mod contest;
-mod direct;
 mod downgrade;
 mod election;
+mod fast_path;
 mod health;
 mod kv;
 mod lease;
@@ -45,7 +45,7 @@ use tonic::service::Routes;
 
 use crate::app::App;
 use crate::lease::Lessor;
-use crate::net::direct::DirectService;
+use crate::net::fast_path::FastPathService;
 use crate::peers::probes::Probes;
 use crate::space::quota::Quota;
 use crate::watch::read_notices::ReadNotices;
@@ -62,7 +62,7 @@ pub(crate) struct ServiceParts {
 /// Creates all services, in one router that answers with grpc-go's error texts, and the direct way
 /// to the most frequent methods. Call it once per process.
 #[must_use]
-pub(crate) fn for_clients(app: &App, parts: ServiceParts) -> (Routes, Arc<dyn DirectService>) {
+pub(crate) fn for_clients(app: &App, parts: ServiceParts) -> (Routes, Arc<dyn FastPathService>) {
     let ServiceParts { lessor, quota, probes, read_notices, watch } = parts;
     let bytes_max = app.limits.max_decoding_bytes();
     // Each service has a type of its own, so that this cannot be a function.
@@ -93,6 +93,7 @@ pub(crate) fn for_clients(app: &App, parts: ServiceParts) -> (Routes, Arc<dyn Di
         .add_service(limited!(ElectionServer::new(election)));
     let routes = Routes::from(routes.into_axum_router().layer(error_texts::GrpcTextsLayer));
     let message_bytes_max = bytes_max;
-    let direct = direct::DirectCalls { kv, watch: watch.service(), lease, message_bytes_max };
-    (routes, Arc::new(direct))
+    let fast_path =
+        fast_path::FastPathCalls { kv, watch: watch.service(), lease, message_bytes_max };
+    (routes, Arc::new(fast_path))
 }

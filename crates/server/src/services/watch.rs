@@ -27,7 +27,7 @@ use super::writer::writer;
 use crate::app::App;
 use crate::clients::budget::Use;
 use crate::metrics::Metrics;
-use crate::net::direct::{MessagePart, into_body};
+use crate::net::fast_path::{MessagePart, into_body};
 use crate::watch::read_notices::ReadNotices;
 use crate::watch::{
     EndSignal, Hub, HubHandle, MemberSource, RangeAuthorizer, StreamOptions, Tuning, WatchCodec,

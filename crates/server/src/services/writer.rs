@@ -9,7 +9,7 @@ use kelson_api::Message;
 use tonic::Status;
 
 use crate::clients::budget::CHUNK;
-use crate::net::direct::{MessagePart, Progress, ReplyStream, message_header};
+use crate::net::fast_path::{MessagePart, Progress, ReplyStream, message_header};
 
 /// Writes the responses of a stream as bytes, about one chunk at a time.
 struct Writer<S> {

@@ -9,7 +9,7 @@ use kelson_api::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-use crate::net::direct::MessagePart;
+use crate::net::fast_path::MessagePart;
 
 /// Buffer that tonic allocates per stream and direction. It is small because there are many watch
 /// streams and most are idle; it grows with the traffic. Unit: bytes.

@@ -36,8 +36,8 @@ use super::{ClientCommonName, HttpResponse, OverTls};
 use crate::clients::budget::Reservation;
 use crate::clients::remote::Remote;
 use crate::net::counted_call::CountedCall;
-use crate::net::direct::{
-    self, BodySender, DirectMethod, DirectRequest, PartialMessage, RequestSource,
+use crate::net::fast_path::{
+    self, BodySender, FastPathMethod, FastPathRequest, PartialMessage, RequestSource,
 };
 use crate::net::grpc_layer::{GrpcService, deadline_exceeded};
 use crate::net::shutdown::Shutdown;
@@ -102,7 +102,7 @@ enum Slot {
     #[default]
     Idle,
     /// The message of a direct call is arriving.
-    Direct(Box<ArrivingCall>),
+    FastPath(Box<ArrivingCall>),
     Running {
         call: CallKey,
         body: Option<BodySender>,
@@ -110,7 +110,7 @@ enum Slot {
 }
 
 struct ArrivingCall {
-    method: DirectMethod,
+    method: FastPathMethod,
     head: Arc<Head>,
     counted: CountedCall,
     message: PartialMessage,
@@ -253,7 +253,7 @@ where
                     Ok(reservation) => reservation,
                     Err(status) => return self.refuse(stream, &head, status),
                 };
-                match (is_serving, DirectMethod::of(&head)) {
+                match (is_serving, FastPathMethod::of(&head)) {
                     (true, Some(method)) if !is_end => {
                         self.begin(stream, method, head, reservation)
                     }
@@ -297,7 +297,7 @@ where
     fn begin(
         &mut self,
         stream: u32,
-        method: DirectMethod,
+        method: FastPathMethod,
         head: Arc<Head>,
         reservation: Option<Reservation>,
     ) {
@@ -324,12 +324,12 @@ where
             counted.call.takes_chunks.store(true, Relaxed);
             let message = PartialMessage::default();
             if let Some(slot) = self.connection.slot(stream) {
-                *slot = Slot::Direct(Box::new(ArrivingCall { method, head, counted, message }));
+                *slot = Slot::FastPath(Box::new(ArrivingCall { method, head, counted, message }));
             }
             return;
         }
         let call = self.calls.reserve();
-        let (sender, body) = direct::channel(self.calls.waker(call));
+        let (sender, body) = fast_path::channel(self.calls.waker(call));
         if let Some(slot) = self.connection.slot(stream) {
             *slot = Slot::Running { call, body: Some(sender) };
         }
@@ -340,8 +340,8 @@ where
         };
         let common_name = self.client.common_name.as_ref().map(|name| &*name.0);
         let request =
-            DirectRequest { method, head: &head, common_name, call: &counted.call, input };
-        let opening = grpc.direct().open(request);
+            FastPathRequest { method, head: &head, common_name, call: &counted.call, input };
+        let opening = grpc.fast_path().open(request);
         let deadline = Deadline::of(&head);
         self.run(call, stream, Work::Open(OpeningStream { opening, counted, deadline }));
     }
@@ -355,10 +355,10 @@ where
             Slot::Idle => return self.connection.consume(stream, bytes.len()),
             Slot::Running { body: Some(body), .. } => return body.push(bytes, is_end),
             Slot::Running { body: None, .. } => return,
-            Slot::Direct(arriving) => arriving,
+            Slot::FastPath(arriving) => arriving,
         };
         let Some(grpc) = &self.grpc else { return };
-        let service = grpc.direct();
+        let service = grpc.fast_path();
         arriving.counted.received_bytes(bytes.len());
         let message = arriving.message.add(bytes, is_end, service.message_bytes_max());
         let memory = arriving.message.memory();
@@ -372,7 +372,7 @@ where
             (Ok(()), Some(message)) => message,
             (Ok(()), None) => return self.connection.consume(stream, bytes.len()),
         };
-        let Slot::Direct(arrived) = std::mem::take(slot) else { return };
+        let Slot::FastPath(arrived) = std::mem::take(slot) else { return };
         let ArrivingCall { method, head, counted, .. } = *arrived;
         counted.received_message();
         let deadline = Deadline::of(&head);
@@ -384,7 +384,7 @@ where
             }
             Ok(input) => {
                 let common_name = self.client.common_name.as_ref().map(|name| &*name.0);
-                service.call(DirectRequest {
+                service.call(FastPathRequest {
                     method,
                     head: &head,
                     common_name,
@@ -394,7 +394,7 @@ where
             }
         };
         let call = self.calls.reserve();
-        self.run(call, stream, Work::Direct(AwaitedReply { reply, counted, deadline }));
+        self.run(call, stream, Work::FastPath(AwaitedReply { reply, counted, deadline }));
     }
 
     /// Passes a request to the handler of the listener.
@@ -407,7 +407,7 @@ where
         let (sender, body) = if is_end {
             (None, Body::empty())
         } else {
-            let (sender, body) = direct::channel(self.calls.waker(call));
+            let (sender, body) = fast_path::channel(self.calls.waker(call));
             (Some(sender), Body::new(body))
         };
         let mut request = request.map(|()| body);

@@ -17,8 +17,8 @@ use tokio::task::JoinHandle;
 use super::*;
 use crate::clients::Activity;
 use crate::metrics::Metrics;
-use crate::net::direct::{
-    DirectFuture, DirectReply, DirectService, OpenFuture, Progress, ReplyStream,
+use crate::net::fast_path::{
+    FastPathFuture, FastPathReply, FastPathService, OpenFuture, Progress, ReplyStream,
 };
 
 static VALUE: [u8; 2 << 20] = [0; 2 << 20];
@@ -90,9 +90,9 @@ fn size_in(value: Option<&[u8]>) -> usize {
     String::from_utf8_lossy(value.expect("a size")).parse().expect("a number")
 }
 
-fn range_of(size: usize) -> DirectReply {
+fn range_of(size: usize) -> FastPathReply {
     let kv = KeyValue { value: Bytes::from_static(&VALUE[..size]), ..Default::default() };
-    DirectReply::Range(RangeResponse { kvs: vec![kv], ..Default::default() })
+    FastPathReply::Range(RangeResponse { kvs: vec![kv], ..Default::default() })
 }
 
 async fn wait_if_odd(size: usize) {
@@ -101,18 +101,18 @@ async fn wait_if_odd(size: usize) {
     }
 }
 
-impl DirectService for Sizes {
+impl FastPathService for Sizes {
     fn message_bytes_max(&self) -> usize {
         0
     }
 
-    fn call(&self, request: DirectRequest<'_, Bytes>) -> DirectFuture {
+    fn call(&self, request: FastPathRequest<'_, Bytes>) -> FastPathFuture {
         let size = size_in(request.head.get("size").map(|value| &value[..]));
         request.call.notes().pinned = (size == PINNED_SIZE).then_some(1);
         wait_if_odd(size).map(move |()| Ok(range_of(size))).boxed()
     }
 
-    fn open(&self, request: DirectRequest<'_, RequestSource>) -> OpenFuture {
+    fn open(&self, request: FastPathRequest<'_, RequestSource>) -> OpenFuture {
         let size = size_in(request.head.get("size").map(|value| &value[..]));
         wait_if_odd(size).map(move |()| Ok(Box::new(Events(size)) as _)).boxed()
     }

@@ -21,8 +21,8 @@ use super::{GRPC_HEAD, GRPC_OK, Slot};
 use crate::clients::budget::{CHUNK, LARGE, Reservation, SMALL, Use};
 use crate::clients::call::Call;
 use crate::net::counted_call::CountedCall;
-use crate::net::direct::{
-    ChunkEncoder, DirectFuture, DirectReply, OpenFuture, Progress, ReplyStream,
+use crate::net::fast_path::{
+    ChunkEncoder, FastPathFuture, FastPathReply, OpenFuture, Progress, ReplyStream,
 };
 use crate::net::grpc_layer::{deadline_exceeded, timeout_in};
 use crate::net::listen::HttpResponse;
@@ -36,7 +36,7 @@ const fn field(field: (&'static str, &'static str)) -> (&'static [u8], &'static 
 
 /// What is left of a running call.
 pub(super) enum Work {
-    Direct(AwaitedReply),
+    FastPath(AwaitedReply),
     Open(OpeningStream),
     Stream(SentStream),
     Response(AwaitedResponse),
@@ -46,7 +46,7 @@ pub(super) enum Work {
 
 /// A direct unary call whose service has not answered yet.
 pub(super) struct AwaitedReply {
-    pub(super) reply: DirectFuture,
+    pub(super) reply: FastPathFuture,
     pub(super) counted: CountedCall,
     pub(super) deadline: Option<Deadline>,
 }
@@ -148,7 +148,7 @@ impl Work {
         let out = &mut Output { connection, stream, messages, meter };
         loop {
             let step = match self {
-                Self::Direct(state) => state.poll(out, context),
+                Self::FastPath(state) => state.poll(out, context),
                 Self::Open(state) => state.poll(out, context),
                 Self::Stream(state) => state.poll(out, context),
                 Self::Response(state) => state.poll(out, context),
@@ -169,7 +169,7 @@ impl AwaitedReply {
         let result = match self.reply.as_mut().poll(context) {
             Poll::Ready(result) => result,
             Poll::Pending if has_passed(&mut self.deadline, context) => Err(deadline_exceeded()),
-            Poll::Pending => return Step::Wait(Work::Direct(self)),
+            Poll::Pending => return Step::Wait(Work::FastPath(self)),
         };
         answer(out.connection, out.stream, self.counted, self.deadline, result)
             .map_or(Step::Done, Step::Next)
@@ -387,7 +387,7 @@ fn answer(
     stream: u32,
     mut counted: CountedCall,
     deadline: Option<Deadline>,
-    result: Result<DirectReply, Status>,
+    result: Result<FastPathReply, Status>,
 ) -> Option<Work> {
     let listed = std::mem::take(&mut counted.call.notes().listed);
     let chunks = match result.map(|reply| (reply.len(), reply)) {

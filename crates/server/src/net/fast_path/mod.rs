@@ -37,7 +37,7 @@ const SEND_MAX: usize = i32::MAX as usize;
 /// A method that can be called directly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are those of the API")]
-pub(crate) enum DirectMethod {
+pub(crate) enum FastPathMethod {
     Range,
     Put,
     DeleteRange,
@@ -46,7 +46,7 @@ pub(crate) enum DirectMethod {
     LeaseKeepAlive,
 }
 
-impl DirectMethod {
+impl FastPathMethod {
     /// The method that a request calls; `None` if it has to take the way through all layers, for
     /// example because its message is compressed.
     pub(crate) fn of(head: &Head) -> Option<Self> {
@@ -70,9 +70,9 @@ impl DirectMethod {
 }
 
 /// A call. `T` is the message of a unary one, and the requests of a stream.
-pub(crate) struct DirectRequest<'a, T> {
+pub(crate) struct FastPathRequest<'a, T> {
     /// Its method.
-    pub method: DirectMethod,
+    pub method: FastPathMethod,
     /// Its headers.
     pub head: &'a Head,
     /// The common name in the client's certificate.
@@ -86,14 +86,14 @@ pub(crate) struct DirectRequest<'a, T> {
 /// The response to a direct call.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the names are those of the API")]
-pub(crate) enum DirectReply {
+pub(crate) enum FastPathReply {
     Range(RangeResponse),
     Put(PutResponse),
     DeleteRange(DeleteRangeResponse),
     Txn(TxnResponse),
 }
 
-impl DirectReply {
+impl FastPathReply {
     /// Length of the message with its header.
     pub(crate) fn len(&self) -> usize {
         MESSAGE_HEADER
@@ -197,19 +197,19 @@ pub(crate) enum Progress {
 }
 
 /// The future of a unary call.
-pub(crate) type DirectFuture = BoxFuture<'static, Result<DirectReply, Status>>;
+pub(crate) type FastPathFuture = BoxFuture<'static, Result<FastPathReply, Status>>;
 
 /// The future of a stream's begin: it resolves when the call is admitted.
 pub(crate) type OpenFuture = BoxFuture<'static, Result<Box<dyn ReplyStream>, Status>>;
 
 /// The service behind the direct methods.
-pub(crate) trait DirectService: Send + Sync {
+pub(crate) trait FastPathService: Send + Sync {
     /// Longest message that it accepts.
     fn message_bytes_max(&self) -> usize;
 
     /// Starts a unary call. Dropping the future cancels it.
-    fn call(&self, request: DirectRequest<'_, bytes::Bytes>) -> DirectFuture;
+    fn call(&self, request: FastPathRequest<'_, bytes::Bytes>) -> FastPathFuture;
 
     /// Starts a stream. Dropping the future, or later the responses, cancels it.
-    fn open(&self, request: DirectRequest<'_, RequestSource>) -> OpenFuture;
+    fn open(&self, request: FastPathRequest<'_, RequestSource>) -> OpenFuture;
 }

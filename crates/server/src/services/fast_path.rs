@@ -12,57 +12,55 @@ use super::kv::KvService;
 use super::lease::LeaseService;
 use super::watch::WatchService;
 use super::writer::writer;
-use crate::net::direct::{
-    DirectFuture, DirectMethod, DirectReply, DirectRequest, DirectService, MessagePart, OpenFuture,
-    RequestSource, Requests, decode,
+use crate::net::fast_path::{
+    FastPathFuture, FastPathMethod, FastPathReply, FastPathRequest, FastPathService, MessagePart,
+    OpenFuture, RequestSource, Requests, decode,
 };
 
 /// The methods that clients call most.
-pub(super) struct DirectCalls {
+pub(super) struct FastPathCalls {
     pub(super) kv: Arc<KvService>,
     pub(super) watch: Arc<WatchService>,
     pub(super) lease: Arc<LeaseService>,
     pub(super) message_bytes_max: usize,
 }
 
-impl DirectService for DirectCalls {
+impl FastPathService for FastPathCalls {
     fn message_bytes_max(&self) -> usize {
         self.message_bytes_max
     }
 
-    fn call(&self, request: DirectRequest<'_, Bytes>) -> DirectFuture {
+    fn call(&self, request: FastPathRequest<'_, Bytes>) -> FastPathFuture {
         let info = call_info(&request);
         let kv = Arc::clone(&self.kv);
         // Each method has types of its own, so that this cannot be a function.
         macro_rules! start {
             ($method:ident, $reply:ident) => {
                 match decode(request.input) {
-                    Ok(message) => {
-                        Box::pin(
-                            async move { kv.$method(info, message).await.map(DirectReply::$reply) },
-                        )
-                    }
+                    Ok(message) => Box::pin(async move {
+                        kv.$method(info, message).await.map(FastPathReply::$reply)
+                    }),
                     Err(status) => Box::pin(std::future::ready(Err(status))),
                 }
             };
         }
         match request.method {
-            DirectMethod::Range => start!(answer_range, Range),
-            DirectMethod::Put => start!(answer_put, Put),
-            DirectMethod::DeleteRange => start!(answer_delete_range, DeleteRange),
-            DirectMethod::Txn => start!(answer_txn, Txn),
-            DirectMethod::Watch | DirectMethod::LeaseKeepAlive => {
+            FastPathMethod::Range => start!(answer_range, Range),
+            FastPathMethod::Put => start!(answer_put, Put),
+            FastPathMethod::DeleteRange => start!(answer_delete_range, DeleteRange),
+            FastPathMethod::Txn => start!(answer_txn, Txn),
+            FastPathMethod::Watch | FastPathMethod::LeaseKeepAlive => {
                 let status = Status::internal("a stream was called as a unary method");
                 Box::pin(std::future::ready(Err(status)))
             }
         }
     }
 
-    fn open(&self, request: DirectRequest<'_, RequestSource>) -> OpenFuture {
+    fn open(&self, request: FastPathRequest<'_, RequestSource>) -> OpenFuture {
         let info = call_info(&request);
         let source = request.input;
         let bytes_max = self.message_bytes_max;
-        if request.method == DirectMethod::Watch {
+        if request.method == FastPathMethod::Watch {
             let service = Arc::clone(&self.watch);
             return Box::pin(async move {
                 let replies = service.watch(info, Requests::new(source, bytes_max)).await?;
@@ -77,7 +75,7 @@ impl DirectService for DirectCalls {
     }
 }
 
-fn call_info<T>(request: &DirectRequest<'_, T>) -> CallInfo {
-    let DirectRequest { head, common_name, call, .. } = *request;
+fn call_info<T>(request: &FastPathRequest<'_, T>) -> CallInfo {
+    let FastPathRequest { head, common_name, call, .. } = *request;
     CallInfo::read(|name| head.get(name).map(|value| &value[..]), common_name, Arc::clone(call))
 }

@@ -16,7 +16,7 @@ use prost::encoding::{WireType, encode_key, encode_varint, message};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::{DirectReply, message_header, trailers};
+use super::{FastPathReply, message_header, trailers};
 use crate::clients::budget::CHUNK;
 use crate::clients::call::Listed;
 
@@ -44,12 +44,12 @@ enum Part {
 
 impl ChunkEncoder {
     /// The reply with its header. `listed` has the keys that its ranges lack.
-    pub(crate) fn new(reply: DirectReply, listed: Vec<Option<Listed>>) -> Result<Self, Status> {
+    pub(crate) fn new(reply: FastPathReply, listed: Vec<Option<Listed>>) -> Result<Self, Status> {
         let response = match reply {
-            DirectReply::Range(reply) => Response::ResponseRange(reply),
-            DirectReply::Put(reply) => Response::ResponsePut(reply),
-            DirectReply::DeleteRange(reply) => Response::ResponseDeleteRange(reply),
-            DirectReply::Txn(reply) => Response::ResponseTxn(reply),
+            FastPathReply::Range(reply) => Response::ResponseRange(reply),
+            FastPathReply::Put(reply) => Response::ResponsePut(reply),
+            FastPathReply::DeleteRange(reply) => Response::ResponseDeleteRange(reply),
+            FastPathReply::Txn(reply) => Response::ResponseTxn(reply),
         };
         let (_, message) = Self::of(response, &mut listed.into_iter());
         Ok(Self::default().bytes(message_header(message.left)?.to_vec()).then(message))
@@ -251,7 +251,7 @@ mod tests {
     fn the_chunks_are_the_bytes_of_the_whole() {
         let mut context = Context::from_waker(std::task::Waker::noop());
         for seed in 0..200 {
-            let reply = DirectReply::Txn(txn(&mut Rng::with_seed(seed), 3));
+            let reply = FastPathReply::Txn(txn(&mut Rng::with_seed(seed), 3));
             let mut whole = Vec::new();
             let mut sent = Vec::new();
             reply.write(&mut whole);
