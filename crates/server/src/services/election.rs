@@ -1,5 +1,5 @@
 //! The Election service: the owner of the oldest key under a name is the leader, and the value of
-//! that key is what it proclaims. `contest` has the rules, and the service itself stores no leader.
+//! that key is what it proclaims. `concurrency` has the rules, and the service itself stores no leader.
 
 use bytes::Bytes;
 use kelson_api::Error;
@@ -19,8 +19,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
-use super::contender::contend;
-use super::contest::{self, InternalClient, InternalServices, created_at, op};
+use super::candidate::acquire;
+use super::concurrency::{self, InternalClient, InternalServices, created_at, op};
 use crate::app::App;
 
 /// Most responses that may wait for one observer; then the service waits for the client.
@@ -79,7 +79,7 @@ impl Election for ElectionService {
         let CampaignRequest { name, lease, value } = request.into_inner();
         let lease = client.lease(lease).await?;
         // If the key is gone, another client may lead too. Unlike etcd, this service reports that.
-        let winner = contend(client, &name, lease, Some(value)).await?.ok_or_else(not_leader)?;
+        let winner = acquire(client, &name, lease, Some(value)).await?.ok_or_else(not_leader)?;
         let leader = LeaderKey { name, key: winner.key, rev: winner.revision, lease: lease.id };
         Ok(Response::new(CampaignResponse { header: winner.entered, leader: Some(leader) }))
     }
@@ -101,7 +101,7 @@ impl Election for ElectionService {
         request: Request<LeaderRequest>,
     ) -> Result<Response<LeaderResponse>, Status> {
         let client = self.client_for(&request)?;
-        let prefix = contest::prefix(&request.get_ref().name);
+        let prefix = concurrency::prefix(&request.get_ref().name);
         let (header, kv) = client.oldest(&prefix, 0).await?;
         if kv.is_none() {
             return Err(Status::unknown("election: no leader"));
@@ -118,7 +118,7 @@ impl Election for ElectionService {
         let (_caller, mut leader_watch) =
             self.admission.admit_stream(metadata, extensions, false).await?;
         let client = self.services.client_for(&request);
-        let prefix = contest::prefix(&request.get_ref().name);
+        let prefix = concurrency::prefix(&request.get_ref().name);
         let (observer, observed) = mpsc::channel(OBSERVED_MAX);
         tokio::spawn(async move {
             let status = tokio::select! {
@@ -201,7 +201,7 @@ async fn observe_one(
     let create = WatchCreateRequest { key, start_revision: from, ..Default::default() };
     let mut watch = Some(client.watch(vec![create]).await?);
     while let Some(responses) = &mut watch {
-        let Some(response) = contest::next(responses).await? else { return Ok(0) };
+        let Some(response) = concurrency::next(responses).await? else { return Ok(0) };
         // A watch that nobody reads could keep a huge revision from being compacted.
         if response.events.len() > observer.capacity() {
             watch = None;
@@ -231,7 +231,7 @@ async fn first_put(
         ..Default::default()
     };
     let mut responses = client.watch(vec![create]).await?;
-    while let Some(response) = contest::next(&mut responses).await? {
+    while let Some(response) = concurrency::next(&mut responses).await? {
         let is_put = |event: &kelson_api::mvccpb::Event| event.r#type == EventType::Put as i32;
         let put = response.events.into_iter().find(is_put).and_then(|event| event.kv);
         if let Some(kv) = put {

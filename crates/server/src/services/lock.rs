@@ -1,4 +1,4 @@
-//! The Lock service: a mutex that belongs to the oldest key under a name. `contest` has the rules,
+//! The Lock service: a mutex that belongs to the oldest key under a name. `concurrency` has the rules,
 //! and the service itself keeps no locks.
 
 use kelson_api::v3lockpb::lock_server::Lock;
@@ -6,8 +6,8 @@ use kelson_api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRespo
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
-use super::contender::contend;
-use super::contest::InternalServices;
+use super::candidate::acquire;
+use super::concurrency::InternalServices;
 use crate::app::App;
 
 /// Serves locks.
@@ -31,7 +31,7 @@ impl Lock for LockService {
         let client = self.services.client_for(&request);
         let LockRequest { name, lease } = request.into_inner();
         let lease = client.lease(lease).await?;
-        let winner = contend(client, &name, lease, None).await?;
+        let winner = acquire(client, &name, lease, None).await?;
         let winner = winner.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
         Ok(Response::new(LockResponse { header: winner.won, key: winner.key }))
     }

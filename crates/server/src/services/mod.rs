@@ -9,10 +9,10 @@ pub(crate) mod watch;
 
 mod auth;
 pub(crate) mod caller;
+mod candidate;
 pub(crate) mod cluster;
 mod commands;
-mod contender;
-mod contest;
+mod concurrency;
 mod downgrade;
 mod election;
 mod fast_path;
@@ -85,7 +85,7 @@ pub(crate) fn for_clients(app: &App, parts: ServiceParts) -> (Routes, Arc<dyn Fa
         .add_service(limited!(AuthServer::new(auth::AuthService::new(app))))
         .add_service(limited!(HealthServer::new(health::HealthService::new(app))));
     // Locks and elections call the services above, as clients do.
-    let services = contest::InternalServices::new(&routes.clone().prepare());
+    let services = concurrency::InternalServices::new(&routes.clone().prepare());
     let lock = lock::LockService::new(app, services.clone());
     let election = election::ElectionService::new(app, services);
     let routes = routes

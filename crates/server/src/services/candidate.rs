@@ -27,7 +27,7 @@ use kelson_api::mvccpb::KeyValue;
 use kelson_api::mvccpb::event::EventType;
 use tonic::Status;
 
-use super::contest::{self, ContenderLease, InternalClient, created_at, first_of, oldest, op};
+use super::concurrency::{self, CandidateLease, InternalClient, created_at, first_of, oldest, op};
 
 /// Longest time to remove a contender whose client is gone. If that fails, it is removed when its
 /// lease ends.
@@ -50,19 +50,19 @@ pub(super) struct Winner {
 ///
 /// # Cancel safety
 /// Dropping the future withdraws the key, so that those behind it need not wait for its lease to end.
-pub(super) async fn contend(
+pub(super) async fn acquire(
     client: InternalClient,
     name: &[u8],
-    lease: ContenderLease,
+    lease: CandidateLease,
     value: Option<Bytes>,
 ) -> Result<Option<Winner>, Status> {
-    let prefix = contest::prefix(name);
-    let key = contest::key(&prefix, lease.id);
-    let mut contender = Contender { client, prefix, key, lease, last_write: None, has_won: false };
+    let prefix = concurrency::prefix(name);
+    let key = concurrency::key(&prefix, lease.id);
+    let mut candidate = Candidate { client, prefix, key, lease, last_write: None, has_won: false };
     loop {
-        match contender.attempt(&value).await? {
+        match candidate.attempt(&value).await? {
             Attempt::Won(winner) => {
-                contender.has_won = true;
+                candidate.has_won = true;
                 return Ok(Some(winner));
             }
             Attempt::Expired => return Ok(None),
@@ -78,11 +78,11 @@ enum Attempt {
     Withdrawn,
 }
 
-struct Contender {
+struct Candidate {
     client: InternalClient,
     prefix: Bytes,
     key: Bytes,
-    lease: ContenderLease,
+    lease: CandidateLease,
     last_write: Option<Write>,
     has_won: bool,
 }
@@ -94,7 +94,7 @@ fn revision_of(answer: &TxnResponse) -> i64 {
     answer.header.as_ref().map_or(0, |header| header.revision)
 }
 
-impl Contender {
+impl Candidate {
     async fn attempt(&mut self, value: &Option<Bytes>) -> Result<Attempt, Status> {
         let mut answer = self.write(0, Some(value.clone().unwrap_or_default())).await?;
         let entered = answer.header;
@@ -197,7 +197,7 @@ impl Contender {
         };
         let creates = vec![create(ahead), create(self.key.clone())];
         let mut responses = self.client.watch(creates).await?;
-        while contest::next(&mut responses).await?.is_some_and(|it| it.events.is_empty()) {}
+        while concurrency::next(&mut responses).await?.is_some_and(|it| it.events.is_empty()) {}
         Ok(())
     }
 
@@ -208,7 +208,7 @@ impl Contender {
         let create = WatchCreateRequest { key, start_revision: written + 1, ..Default::default() };
         let mut responses = self.client.watch(vec![create]).await?;
         let mut is_rewritten = false;
-        while let Some(response) = contest::next(&mut responses).await? {
+        while let Some(response) = concurrency::next(&mut responses).await? {
             for event in response.events {
                 if event.r#type() == EventType::Put {
                     is_rewritten = true;
@@ -229,7 +229,7 @@ impl Contender {
     }
 }
 
-impl Drop for Contender {
+impl Drop for Candidate {
     fn drop(&mut self) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         if self.has_won {
@@ -252,7 +252,7 @@ impl Drop for Contender {
 
 async fn withdraw(
     client: InternalClient,
-    lease: ContenderLease,
+    lease: CandidateLease,
     key: Bytes,
     last_write: Option<Write>,
 ) -> Result<(), Status> {

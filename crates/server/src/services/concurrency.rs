@@ -1,7 +1,7 @@
 //! The common part of locks and elections. Contenders are keys under one prefix, each attached to a
 //! lease, and the oldest key wins. Everything goes through the other services in this process, with
 //! the client's metadata, so that they check and limit it as if the client had sent it. Nothing is
-//! stored between calls. `contender` has the way of one call.
+//! stored between calls. `candidate` has the way of one call.
 
 use bytes::Bytes;
 use kelson_api::Error;
@@ -125,14 +125,14 @@ impl InternalClient {
     }
 
     /// The lease to use: the client's own, or a new one if `own` is 0.
-    pub(super) async fn lease(&self, own: i64) -> Result<ContenderLease, Status> {
+    pub(super) async fn lease(&self, own: i64) -> Result<CandidateLease, Status> {
         if own != 0 {
-            return Ok(ContenderLease { id: own, is_granted: false });
+            return Ok(CandidateLease { id: own, is_granted: false });
         }
         let mut lease = self.services.lease.clone();
         let request = LeaseGrantRequest { ttl: SESSION_TTL, id: 0 };
         let answer = lease.lease_grant(self.request(request)).await.map_err(without_code)?;
-        Ok(ContenderLease { id: answer.into_inner().id, is_granted: true })
+        Ok(CandidateLease { id: answer.into_inner().id, is_granted: true })
     }
 
     pub(super) async fn revoke(&self, id: i64) -> Result<(), Status> {
@@ -183,7 +183,7 @@ pub(super) async fn next(
 
 /// The lease of a contender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ContenderLease {
+pub(super) struct CandidateLease {
     pub(super) id: i64,
     /// Granted for this call, so only this contender uses it.
     pub(super) is_granted: bool,
