@@ -111,7 +111,7 @@ impl HttpService {
         listener_kind: ListenerKind,
         mut request: Request<tonic::body::Body>,
     ) -> HttpResponse {
-        if let Some(redirection) = path::settle(&mut request) {
+        if let Some(redirection) = path::normalize(&mut request) {
             return redirection;
         }
         let state = &self.state;

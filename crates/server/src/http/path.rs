@@ -8,7 +8,7 @@ use super::redirect;
 use crate::net::listen::HttpResponse;
 
 /// Returns a redirection if the path has empty segments or dots. Otherwise it unescapes the letters in it.
-pub(super) fn settle<B>(request: &mut Request<B>) -> Option<HttpResponse> {
+pub(super) fn normalize<B>(request: &mut Request<B>) -> Option<HttpResponse> {
     let path = request.uri().path();
     if !path.starts_with('/') || !(path.contains("//") || path.contains("/.") || path.contains('%'))
     {
@@ -68,7 +68,7 @@ mod tests {
             ("/.a/", "/.a/"),
         ] {
             let mut request = Request::get(path).body(()).expect("a path");
-            let answer = settle(&mut request).map(|it| it.headers()[header::LOCATION].clone());
+            let answer = normalize(&mut request).map(|it| it.headers()[header::LOCATION].clone());
             let to = answer.map(|to| format!("to {}", to.to_str().expect("text")));
             assert_eq!(to.unwrap_or(request.uri().to_string()), settled);
         }

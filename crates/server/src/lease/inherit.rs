@@ -18,13 +18,13 @@ use kelson_storage::LogId;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Response, Status};
 
-use super::tenure::{LEGACY_TIME, Legacy, Promotion};
+use super::tenure::{FORMER_DEADLINES_TIME, FormerDeadlines, Promotion};
 use super::{Lessor, RETRY_PAUSE};
 
 /// Pause before a member that has not answered is asked again.
 const ASK_PAUSE: Duration = Duration::from_millis(500);
 /// Longest delay of a stop.
-const HEIR_WAIT: Duration = Duration::from_secs(2);
+const SUCCESSOR_WAIT: Duration = Duration::from_secs(2);
 /// Enough for 15 million leases. Unit: bytes.
 const REPLY_MAX: usize = 256 << 20;
 
@@ -38,7 +38,7 @@ impl LeaseTimes for LeaseTimesService {
         request: Request<InheritRequest>,
     ) -> Result<Response<InheritReply>, Status> {
         self.0.app.node.check_peer(request.metadata())?;
-        Ok(Response::new(self.0.bequeath(request.get_ref().term)))
+        Ok(Response::new(self.0.times_for_successor(request.get_ref().term)))
     }
 }
 
@@ -49,7 +49,7 @@ impl Lessor {
     }
 
     /// The final times of this member's last term before `term`.
-    fn bequeath(&self, term: u64) -> InheritReply {
+    fn times_for_successor(&self, term: u64) -> InheritReply {
         {
             let mut tenure = self.tenure.lock();
             tenure.claimed_term = tenure.claimed_term.max(term);
@@ -58,20 +58,20 @@ impl Lessor {
             return InheritReply::default();
         }
         let mut tenure = self.tenure.lock();
-        let legacy = tenure.legacy.as_mut().filter(|legacy| legacy.position.term < term);
-        legacy.map_or_else(InheritReply::default, |legacy| {
-            legacy.is_claimed = true;
-            legacy.times()
+        let former = tenure.former.as_mut().filter(|former| former.position.term < term);
+        former.map_or_else(InheritReply::default, |former| {
+            former.is_claimed = true;
+            former.times()
         })
     }
 
     /// Waits until the member that has just taken over has asked for the times. Call it before a stop.
-    pub(crate) async fn wait_for_heir(&self) {
+    pub(crate) async fn wait_for_successor(&self) {
         let is_awaited = || {
-            let has_heir = self.leading().is_none() && self.app.node.heard_leader().is_some();
+            let has_successor = self.leading().is_none() && self.app.node.heard_leader().is_some();
             let tenure = self.tenure.lock();
-            let legacy = tenure.legacy.as_ref().filter(|it| it.since.elapsed() < HEIR_WAIT);
-            has_heir && legacy.is_some_and(|it| !it.is_claimed && !it.leases.is_empty())
+            let former = tenure.former.as_ref().filter(|it| it.since.elapsed() < SUCCESSOR_WAIT);
+            has_successor && former.is_some_and(|it| !it.is_claimed && !it.leases.is_empty())
         };
         if !is_awaited() || self.app.node.is_mixed() {
             return;
@@ -85,7 +85,7 @@ impl Lessor {
 
     /// Looks for the times of the leader before this promotion.
     pub(super) async fn inherit(self: Arc<Self>, promotion: Promotion) {
-        let own = self.tenure.lock().legacy.as_ref().map(Legacy::times);
+        let own = self.tenure.lock().former.as_ref().map(FormerDeadlines::times);
         if let Some(times) = own
             && self.adopt(promotion, times).await
         {
@@ -107,7 +107,7 @@ impl Lessor {
     async fn ask(&self, member: u64, promotion: Promotion) -> InheritReply {
         let channel = self.app.node.peer_channel(member);
         let mut client = LeaseTimesClient::new(channel).max_decoding_message_size(REPLY_MAX);
-        while self.is_current(promotion) && promotion.at.elapsed() < LEGACY_TIME {
+        while self.is_current(promotion) && promotion.at.elapsed() < FORMER_DEADLINES_TIME {
             let asked = client.inherit(InheritRequest { term: promotion.term().0 });
             match timeout(self.app.limits.request_timeout, asked).await {
                 Ok(Ok(reply)) => return reply.into_inner(),

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use crate::app::App;
 use clock::LeaseClock;
 use deadlines::{Deadlines, later, whole_seconds};
-use tenure::{LEGACY_TIME, Legacy, Promotion, Tenure};
+use tenure::{FORMER_DEADLINES_TIME, FormerDeadlines, Promotion, Tenure};
 
 /// Time between two scans for expired leases.
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
@@ -287,7 +287,10 @@ impl Lessor {
                 proposals.spawn(Arc::clone(&self).inherit(promotion));
             }
             known_promotion = promotion;
-            self.tenure.lock().legacy.take_if(|legacy| legacy.since.elapsed() > LEGACY_TIME);
+            self.tenure
+                .lock()
+                .former
+                .take_if(|former| former.since.elapsed() > FORMER_DEADLINES_TIME);
             if let Some((term, scanned)) = expiry
                 && self.still_leads(term).await
             {
@@ -398,7 +401,7 @@ impl Lessor {
             && gap.is_some_and(|gap| gap > PAUSE_MIN.max(2 * self.app.limits.election_timeout));
         if deadlines.term.is_some_and(|term| !leads || has_paused || term.0 != status.term) {
             let since = Instant::now();
-            tenure.legacy = Some(Legacy {
+            tenure.former = Some(FormerDeadlines {
                 since,
                 acknowledged: self.clock.lock().at_last_quorum(),
                 position: tenure.position,
@@ -425,7 +428,7 @@ impl Lessor {
         let now = self.now();
         let earliest = now + self.app.limits.election_timeout;
         deadlines.promote(term, &leases, now, self.grace());
-        let before = tenure.legacy.take_if(|legacy| legacy.position.term == term.0);
+        let before = tenure.former.take_if(|former| former.position.term == term.0);
         if let Some(before) = &before {
             deadlines.resume(&before.leases, now - before.acknowledged, earliest);
         }

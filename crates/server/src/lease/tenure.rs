@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::deadlines::Deadline;
 
 /// For how long a former leader keeps its deadlines, and a new one asks for them.
-pub(super) const LEGACY_TIME: Duration = Duration::from_secs(60);
+pub(super) const FORMER_DEADLINES_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Tenure {
@@ -24,7 +24,7 @@ pub(super) struct Tenure {
     pub(super) position: LogId,
     /// When a quorum was last seen to acknowledge this member as its leader.
     pub(super) acknowledged: Option<Instant>,
-    pub(super) legacy: Option<Legacy>,
+    pub(super) former: Option<FormerDeadlines>,
 }
 
 /// The moment in which the deadlines of a leader began.
@@ -47,7 +47,7 @@ impl Promotion {
 }
 
 /// The last deadlines of a former leader.
-pub(super) struct Legacy {
+pub(super) struct FormerDeadlines {
     pub(super) since: Instant,
     /// The lease clock at the last quorum. Later time does not count, because no client may have been able to
     /// renew a lease.
@@ -57,7 +57,7 @@ pub(super) struct Legacy {
     pub(super) is_claimed: bool,
 }
 
-impl Legacy {
+impl FormerDeadlines {
     pub(super) fn times(&self) -> InheritReply {
         let millis = |deadline: &Deadline| {
             let left = deadline.ends.saturating_duration_since(self.acknowledged);

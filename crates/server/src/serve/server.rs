@@ -421,7 +421,7 @@ impl Server {
         OptionFuture::from(backups.map(Backups::save_changes)).await;
         if let Some(RunningMember { features, tasks }) = member {
             let Features { app, lessor, events, .. } = &*features;
-            lessor.wait_for_heir().await;
+            lessor.wait_for_successor().await;
             tasks.stop().await;
             OptionFuture::from(events.as_ref().map(EventFile::flush)).await;
             app.node.clone().shutdown().await;

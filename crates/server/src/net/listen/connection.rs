@@ -21,7 +21,7 @@ use tokio_rustls::server::TlsStream;
 use tonic::body::Body;
 
 use super::half_close::HalfClose;
-use super::http2::{Client, FAREWELL_TIMEOUT, GrpcSource, Http2Server};
+use super::http2::{Client, GOAWAY_TIMEOUT, GrpcSource, Http2Server};
 use super::noted::NotedWriter;
 use super::rules::ConnectionRules;
 use super::stream::{AcceptedStream, TLS_HANDSHAKE};
@@ -183,7 +183,7 @@ where
             }
         }
         // A socket that is closed while the client still sends drops what the client has yet to read.
-        let Some((mut stream, is_told)) = server.into_unread() else { return };
+        let Some((mut stream, is_protocol_error)) = server.into_unread() else { return };
         let read_rest = async {
             stream.shutdown().await?;
             while stream.read(&mut vec![0; 4096]).await? > 0 {
@@ -193,7 +193,7 @@ where
         };
         tokio::select! {
             _ = read_rest => {}
-            () = tokio::time::sleep(FAREWELL_TIMEOUT), if is_told => {}
+            () = tokio::time::sleep(GOAWAY_TIMEOUT), if is_protocol_error => {}
             () = self.shutdown.closed() => {}
         }
     }

@@ -52,7 +52,7 @@ const ROUNDS_MAX: usize = 8;
 const QUEUED_MAX: usize = 16 * 1024 * 1024;
 
 /// How long a client that broke the protocol may take to read why its connection ends.
-pub(super) const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 const TOO_MANY_REQUESTS: u16 = 429;
 
@@ -121,7 +121,7 @@ enum End {
     /// The client has closed it or is gone.
     Gone,
     /// The client was told why, and has to read that.
-    Told,
+    ProtocolError,
 }
 
 /// A connection. The future ends with it.
@@ -233,8 +233,8 @@ where
                 Ok(None) => break,
                 Err(closed) => {
                     tracing::debug!(reason = closed.reason, "closing an HTTP/2 connection");
-                    self.end = Some(End::Told);
-                    self.timer = Some(Box::pin(sleep(FAREWELL_TIMEOUT)));
+                    self.end = Some(End::ProtocolError);
+                    self.timer = Some(Box::pin(sleep(GOAWAY_TIMEOUT)));
                     break;
                 }
             }
@@ -501,7 +501,7 @@ where
 
     /// Pings a silent client. Returns false if it is gone.
     fn check_silence(&mut self, context: &mut Context<'_>, now: Instant) -> bool {
-        if let (Some(End::Told), Some(timer)) = (&self.end, &mut self.timer) {
+        if let (Some(End::ProtocolError), Some(timer)) = (&self.end, &mut self.timer) {
             return timer.as_mut().poll(context).is_pending();
         }
         let Some(deadline) = self.connection.deadline() else { return true };

@@ -226,7 +226,7 @@ impl SentStream {
         if is_all_sent {
             end_stream(out.connection, out.stream, &mut self.counted, Err(deadline_exceeded()));
         } else {
-            break_off(out.connection, out.stream, &mut self.counted, deadline_exceeded());
+            abort_response(out.connection, out.stream, &mut self.counted, deadline_exceeded());
         }
         Step::Done
     }
@@ -275,7 +275,7 @@ impl SentChunks {
                 self.counted.call.client.share.count_sent(out.messages.len());
             }
             if let Err(status) = result {
-                break_off(out.connection, out.stream, &mut self.counted, status);
+                abort_response(out.connection, out.stream, &mut self.counted, status);
                 return Step::Done;
             }
             if self.chunks.left() == 0 {
@@ -284,7 +284,7 @@ impl SentChunks {
             }
         }
         if has_passed(&mut self.deadline, context) {
-            break_off(out.connection, out.stream, &mut self.counted, deadline_exceeded());
+            abort_response(out.connection, out.stream, &mut self.counted, deadline_exceeded());
             return Step::Done;
         }
         Step::Wait(Work::Chunks(self))
@@ -357,7 +357,7 @@ fn has_passed(deadline: &mut Option<Deadline>, context: &mut Context<'_>) -> boo
 
 /// Ends a response of which the client lacks a part of a message. Trailers would wait behind what it does
 /// not take, and Go's client reports `unexpected EOF` in place of their status.
-fn break_off(
+fn abort_response(
     connection: &mut Connection<Slot>,
     stream: u32,
     counted: &mut CountedCall,
