@@ -1,4 +1,4 @@
-//! Counts one call of a client, for the metrics and among the calls of the last minutes.
+//! Records one client RPC in the metrics and in the statistics of the last few minutes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,18 +17,19 @@ use crate::metrics::grpc::{CODES, MethodMetrics};
 use crate::net::fast_path::MESSAGE_HEADER;
 use crate::net::shutdown::{RequestGuard, Shutdown};
 
-/// Where calls are counted.
+/// The metrics, statistics and shutdown state in which RPCs are recorded.
 #[derive(Clone)]
 pub(super) struct Counters {
     pub(super) metrics: Arc<Metrics>,
     pub(super) activity: Arc<Activity>,
     pub(super) shutdown: Shutdown,
-    /// Unary calls that take longer than this are logged; 0 turns that off.
+    /// Unary calls that take longer than this duration are logged as warnings. Zero disables the
+    /// warning.
     pub(super) slow: Duration,
 }
 
-/// One call from start to end. It is counted as handled exactly once, at the latest when it is
-/// dropped.
+/// Tracks one RPC from its start to its end. The RPC is counted as handled exactly once, at the
+/// latest when this value is dropped.
 pub(crate) struct CountedCall {
     counters: Arc<Counters>,
     pub(super) method: Arc<MethodMetrics>,
@@ -56,29 +57,29 @@ impl CountedCall {
         })
     }
 
-    /// Counts a part of the request.
+    /// Adds `len` bytes of the request to the metric of received bytes.
     pub(crate) fn received_bytes(&self, len: usize) {
         self.counters.metrics.network_client_grpc_received_bytes.inc_by(len as u64);
     }
 
-    /// Counts the message of the request.
+    /// Counts one received request message.
     pub(crate) fn received_message(&self) {
         self.method.received.inc();
     }
 
-    /// The counter of received messages, for streams.
+    /// Returns the counter of received messages, so that a streaming RPC can count each request.
     pub(crate) fn received_counter(&self) -> IntCounter {
         self.method.received.clone()
     }
 
-    /// Counts messages of the response.
+    /// Counts `messages` response messages and `len` response bytes as sent.
     pub(crate) fn sent(&mut self, messages: u64, len: usize) {
         self.sent_bytes += len as u64;
         self.counters.metrics.network_client_grpc_sent_bytes.inc_by(len as u64);
         self.method.sent.inc_by(messages);
     }
 
-    /// Counts and logs the end of the call. `error` is `None` if it has succeeded.
+    /// Counts and logs the end of the call. `error` is `None` if the call succeeded.
     pub(crate) fn finish(&mut self, error: Option<&Status>) {
         if std::mem::replace(&mut self.is_finished, true) {
             return;
@@ -100,7 +101,8 @@ impl CountedCall {
         if error.is_some_and(|error| error.message() == kelson_api::Error::NoSpace.text()) {
             self.call.report(Limit::SpaceRefusal);
         }
-        // Streams and contenders last as long as their clients want.
+        // The client determines how long a stream, a Lock or a Campaign lasts, so these calls are
+        // not timed.
         let is_timed = method.kind == "unary" && !matches!(name, "Lock" | "Campaign");
         let sum = Sum {
             calls: 1,
@@ -113,7 +115,7 @@ impl CountedCall {
         if let Some(tracer) = &self.counters.activity.tracer {
             tracer.finish(&self.call, &method.path, code, took);
         }
-        // Only a line that is written makes this text.
+        // This is a closure so that the text is formatted only if the log line is written.
         let content = || {
             let notes = self.call.notes();
             (!notes.key.is_empty()).then(|| logged_range(&notes.key, &notes.range_end))

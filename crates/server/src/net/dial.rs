@@ -1,4 +1,5 @@
-//! Connections to other members, with their bytes counted. The raft crate decides when to connect.
+//! Opens connections to other members and counts the bytes that they transfer. The raft crate
+//! decides when to connect.
 
 use std::io;
 use std::pin::Pin;
@@ -14,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::metrics::peers::{Traffic, TrafficByUrl};
 
-/// Opens connections with the TLS settings of one side. Clones share the loaded files.
+/// Opens outgoing connections with one set of TLS settings. Clones share the loaded TLS files.
 #[derive(Clone)]
 pub(crate) struct Dialer {
     inner: dial::Dialer,
@@ -22,7 +23,8 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    /// Reads the files that the settings name, so that an invalid one prevents the start.
+    /// Creates a dialer. The TLS files that `settings` names are read immediately, so that an
+    /// invalid file prevents startup.
     ///
     /// # Errors
     /// A file cannot be read or used.
@@ -30,7 +32,7 @@ impl Dialer {
         Ok(Self { inner: dial::Dialer::new(config, settings)?, traffic: TrafficByUrl::default() })
     }
 
-    /// The same for the connections to other members.
+    /// Creates a dialer for connections to other members, with the peer TLS settings of `config`.
     ///
     /// # Errors
     /// As [`Dialer::new`].
@@ -45,7 +47,8 @@ impl Dialer {
         Self { traffic, ..self }
     }
 
-    /// See [`dial::Dialer::note_caller`].
+    /// Records the IP address from which the member with this peer URL has called. See
+    /// [`dial::Dialer::note_caller`].
     pub(crate) fn note_caller(&self, url: &str, address: std::net::IpAddr) {
         self.inner.note_caller(url, address);
     }
@@ -69,7 +72,8 @@ impl Dialer {
     /// Opens a stream to a URL: `http`, `https`, `unix` or `unixs`.
     ///
     /// # Errors
-    /// The URL is malformed, no address accepts in time, or the TLS handshake fails.
+    /// The URL is malformed, none of its addresses accepts the connection in time, or the TLS
+    /// handshake fails.
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection.

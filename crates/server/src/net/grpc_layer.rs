@@ -1,6 +1,6 @@
 //! Wraps every gRPC call of a client: counts calls, messages and bytes, and enforces the caller's
-//! deadline. It reads the gRPC message headers but not the messages, and does not change what a
-//! service answers.
+//! deadline. This layer reads the gRPC message headers but not the messages, and does not change
+//! the responses of the services.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -28,8 +28,8 @@ use crate::net::counted_call::{CountedCall, Counters};
 use crate::net::fast_path::{FastPathService, trailers};
 use crate::net::shutdown::Shutdown;
 
-/// Most values of `client-api-version` that get their own label. Others are counted as `unknown`,
-/// so that clients cannot grow the registry.
+/// Maximum number of distinct `client-api-version` values that get their own metric label. Further
+/// values are counted as `unknown`, so that clients cannot grow the metrics registry.
 const CLIENT_VERSIONS_MAX: usize = 16;
 
 /// All gRPC services, with metrics and deadlines.
@@ -42,8 +42,8 @@ pub(crate) struct GrpcService {
 }
 
 impl GrpcService {
-    /// Wraps `routes`; `fast_path` serves some of their methods without them. Unary calls that take
-    /// longer than `slow` are logged.
+    /// Wraps `routes`. `fast_path` serves the most frequent methods without going through `routes`.
+    /// Unary calls that take longer than `slow` are logged.
     #[must_use]
     pub(crate) fn new(
         (routes, fast_path): (Routes, Arc<dyn FastPathService>),
@@ -56,7 +56,7 @@ impl GrpcService {
         Self { routes, fast_path, counters, client_versions: Arc::default() }
     }
 
-    /// Records the calls in `activity`, and holds clients to its budget.
+    /// Records the calls in `activity`, and enforces the memory budget of `activity` on clients.
     #[must_use]
     pub(crate) fn recording_in(mut self, activity: Arc<Activity>) -> Self {
         Arc::make_mut(&mut self.counters).activity = activity;
@@ -67,12 +67,12 @@ impl GrpcService {
         &self.counters.activity
     }
 
-    /// The service of the calls that need no route.
+    /// Returns the service for the calls that bypass the router.
     pub(crate) fn fast_path(&self) -> &dyn FastPathService {
         &*self.fast_path
     }
 
-    /// Begins to count a call; `None` if there is no such method.
+    /// Starts counting a call. Returns `None` if `path` is not a method that has metrics.
     pub(crate) fn count(&self, path: &str, call: Arc<Call>) -> Option<CountedCall> {
         CountedCall::start(&self.counters, path, call)
     }
@@ -144,7 +144,7 @@ impl GrpcService {
             },
         };
         response.extensions_mut().insert(Arc::clone(&call.call));
-        // A response without messages has its code in the headers and no trailers.
+        // A response without messages has its status in the headers, and has no trailers.
         let end = end_in(response.headers());
         let mut body =
             CountedResponse { body: None, counter: MessageCounter::default(), call, timer };
@@ -181,14 +181,15 @@ pub(crate) fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// How a call has ended, if the headers say so. A code out of range counts as Unknown.
+/// Returns the result of a call if these headers contain a gRPC status. A code that is out of range
+/// counts as `Unknown`.
 fn end_in(headers: &HeaderMap) -> Option<Result<(), Status>> {
     let status = Status::from_header_map(headers)?;
     Some(if status.code() == Code::Ok { Ok(()) } else { Err(status) })
 }
 
-/// A call without metrics: of one of Kelson's own methods, or of an unknown one. The audit log hears
-/// of its end all the same.
+/// A call that has no metrics, because its method is either specific to Kelson or unknown. Dropping
+/// this value still reports the end of the call to the audit log.
 struct UncountedCall<'a> {
     activity: &'a Activity,
     call: Arc<Call>,
@@ -205,7 +206,8 @@ impl Drop for UncountedCall<'_> {
     }
 }
 
-/// Returns the caller's timeout: up to eight digits and a unit. A malformed one is ignored.
+/// Parses a `grpc-timeout` header, which has up to eight digits and a unit. Returns `None` if the
+/// header is malformed.
 pub(crate) fn timeout_in(value: &[u8]) -> Option<Duration> {
     let text = std::str::from_utf8(value).ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -235,7 +237,7 @@ impl MessageCounter {
         self.header_len == 0 && self.body_left == 0
     }
 
-    /// Bytes of the last message that it has seen.
+    /// Returns how many bytes of the most recent message have arrived so far.
     fn arrived(&self) -> usize {
         let [_, a, b, c, d] = self.header;
         if self.header_len > 0 {
@@ -277,7 +279,8 @@ struct CountedRequest<B> {
     messages: IntCounter,
     bytes: IntCounter,
     call: Arc<Call>,
-    /// The most bytes that one message has had so far. tonic keeps a buffer of that size.
+    /// The largest number of bytes that have arrived for any one message. tonic keeps a buffer of
+    /// that size.
     arrived: usize,
 }
 
@@ -314,7 +317,7 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for CountedReque
     }
 }
 
-/// Counts the messages and bytes of a response, and reads the code from its trailers.
+/// Counts the messages and bytes of a response, and reads the status code from its trailers.
 struct CountedResponse {
     body: Option<tonic::body::Body>,
     counter: MessageCounter,
@@ -333,7 +336,8 @@ impl Body for CountedResponse {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
-        // Go's client does not read trailers that cut a message.
+        // The deadline ends the call only between two messages, because Go's client does not read
+        // trailers that interrupt a message.
         let is_late = !body.is_end_stream()
             && this.counter.is_between_messages()
             && this.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(context).is_ready());

@@ -1,7 +1,8 @@
-//! Everything between a socket and a service. `listen` accepts connections and `dial` opens them,
-//! both with the TLS of `kelson_net`. `grpc_layer` and `peer_layer` count the calls of clients and of
-//! other members; `fast_path` is the short way of the most frequent calls. `plain_http` has what the HTTP endpoints
-//! share, and `shutdown` ends requests and connections in order.
+//! The network layers between a socket and a service. `listen` accepts connections and `dial` opens
+//! connections, both with the TLS of `kelson_net`. `grpc_layer` and `peer_layer` count the calls of
+//! clients and of other members, and `fast_path` serves the most frequent RPCs. `plain_http` has
+//! the helpers that the HTTP endpoints share, and `shutdown` ends requests and connections in
+//! order.
 
 mod counted_call;
 pub(crate) mod dial;

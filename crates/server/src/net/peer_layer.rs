@@ -1,5 +1,5 @@
-//! Counts the bytes of gRPC calls from other members, by the member id that the caller states, and notes
-//! the address from which each member calls. The services decide whether a call is allowed.
+//! Counts the bytes of gRPC calls from other members, by the member id that the caller states, and
+//! notes the address from which each member calls. The services decide whether a call is allowed.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -25,12 +25,14 @@ use crate::clients::job::Job;
 use crate::clients::remote::Remote;
 use crate::metrics::Metrics;
 
-/// Header with the id of the calling member, in lower-case hexadecimal (crates/raft/src/peers/credentials.rs).
+/// Header with the id of the calling member, in lower-case hexadecimal
+/// (crates/raft/src/peers/credentials.rs).
 const SENDER: &str = "kelson-from";
-/// The same for the id of its cluster.
+/// Header with the cluster id of the calling member, in lower-case hexadecimal.
 const CLUSTER: &str = "kelson-cluster";
 
-/// The calls that run on the thread of consensus, where they arrive. Others may take long.
+/// Path prefixes of the short calls, which run on the consensus thread where they arrive. All other
+/// calls may take long, and run on the worker threads.
 const BRIEF_CALLS: [&str; 4] = [
     "/kelson.peer.Heartbeats/",
     "/kelson.peer.Peer/",
@@ -44,22 +46,22 @@ pub(crate) struct PeerGrpcService {
     routes: Routes,
     node: Node,
     dialer: Dialer,
-    /// The address of each member that the dialer has been given.
+    /// The IP address that was last reported to the dialer for each member id.
     callers: Arc<Mutex<HashMap<u64, IpAddr>>>,
     metrics: Arc<Metrics>,
-    /// Runs the calls that are not brief.
+    /// The runtime for the calls that are not in [`BRIEF_CALLS`].
     workers: Handle,
 }
 
 impl PeerGrpcService {
-    /// Wraps `routes` in the counters.
+    /// Wraps `routes` so that the bytes of each call are counted.
     #[must_use]
     pub(crate) fn new(routes: Routes, node: Node, dialer: Dialer, metrics: Arc<Metrics>) -> Self {
         let (routes, callers) = (routes.prepare(), Arc::default());
         Self { routes, node, dialer, callers, metrics, workers: Handle::current() }
     }
 
-    /// Gives the dialer the address of a member that calls from a new one.
+    /// Reports the IP address of a calling member to the dialer, if the address has changed.
     fn note_caller<B>(&self, sender: u64, request: &Request<B>) {
         let remote = request.extensions().get::<Arc<Remote>>().and_then(|remote| remote.address);
         let Some(address) = remote.map(|address| address.ip().to_canonical()) else { return };
@@ -77,7 +79,7 @@ impl PeerGrpcService {
     /// Answers one call.
     ///
     /// # Cancel safety
-    /// Dropping the future drops that of the service.
+    /// Dropping the future also drops the future of the service.
     pub(crate) async fn call(
         &self,
         request: Request<tonic::body::Body>,
@@ -127,8 +129,9 @@ struct Counters {
 }
 
 impl MemberCounters {
-    /// Ids that are no members are ignored, so that callers cannot create metric labels. The leader's
-    /// stream may begin before the entry that names the leader is applied, so each message asks again.
+    /// Returns the counters, or `None` if the id is not a member, so that callers cannot create
+    /// arbitrary metric labels. The leader's stream may begin before the entry that adds the leader
+    /// is applied, so the lookup is repeated for each message until it succeeds.
     fn find(&self) -> Option<&Counters> {
         if self.found.get().is_none() {
             self.reader.members().iter().find(|member| member.id == self.id)?;
@@ -145,11 +148,11 @@ impl MemberCounters {
     }
 }
 
-/// Counts what the bodies of a call carry.
+/// Counts the bytes in the request and response bodies of a call.
 trait FrameObserver: Send + Sync {
     fn received(&self, bytes: usize);
     fn sent(&self, bytes: usize);
-    /// The request could not be read to its end.
+    /// Records that the request could not be read to its end.
     fn failed(&self);
 }
 
@@ -167,7 +170,7 @@ impl FrameObserver for MemberCounters {
     }
 }
 
-/// A body that counts its bytes, and that a request could not be read to its end.
+/// A body that reports its bytes to a [`FrameObserver`]. A request body also reports read errors.
 struct CountedBody<B> {
     body: B,
     counters: Arc<dyn FrameObserver>,

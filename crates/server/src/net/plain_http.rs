@@ -1,4 +1,5 @@
-//! What the plain HTTP endpoints share: the kinds of listeners, query parameters, and responses with a whole body.
+//! Helpers that the plain HTTP endpoints share: the kinds of listeners, query parameters, and
+//! responses that are not streamed.
 
 use bytes::Bytes;
 use http::header::{self, HeaderValue};
@@ -22,7 +23,8 @@ pub(crate) enum ListenerKind {
     Peer,
 }
 
-/// All values of a query parameter that may be repeated. Does not unescape: probes use plain names.
+/// Returns all values of a query parameter that may be repeated. The values are not unescaped,
+/// because health probes use plain names.
 pub(crate) fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     query.split('&').filter_map(move |pair| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));

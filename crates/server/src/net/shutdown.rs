@@ -1,5 +1,6 @@
-//! How the process stops: the signals that request it, how listeners and requests learn of it, and
-//! how the process finally ends by that signal, so that a shell or a supervisor sees the cause.
+//! Stops the process: receives the signals that request a shutdown, notifies listeners and
+//! requests, and finally ends the process with the same signal, so that a shell or a supervisor
+//! sees the cause.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -15,7 +16,7 @@ use tokio::sync::{Notify, watch};
 /// Longest wait for clients to close their connections once no request is in flight.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Those that the C libraries leave to programs.
+/// The real-time signals that the C libraries do not reserve for themselves.
 const REAL_TIME_SIGNALS: std::ops::RangeInclusive<i32> = 35..=64;
 
 /// Listens for SIGTERM and SIGINT.
@@ -34,7 +35,8 @@ pub enum StopSignal {
 }
 
 impl Signals {
-    /// Installs handlers for both signals. From then on they do not kill the process by themselves.
+    /// Installs handlers for SIGTERM and SIGINT. From then on, these signals no longer kill the
+    /// process by default.
     ///
     /// # Errors
     /// The system refuses to install a handler.
@@ -58,7 +60,7 @@ impl Signals {
 }
 
 impl StopSignal {
-    /// Name as Go prints it, for the log.
+    /// Returns the signal's name as Go prints it, for the log.
     #[must_use]
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -83,8 +85,8 @@ impl StopSignal {
     }
 }
 
-/// Lets the process live on after the signals that a Go program ignores. Rules for log rotation send some of
-/// them. Programs that it starts get the default again.
+/// Makes the process survive the signals that a Go program ignores. Log rotation rules send some of
+/// these signals. Child programs get the default signal actions again.
 pub fn ignore_idle_signals() {
     let named = [
         SIGUSR1,
@@ -99,13 +101,14 @@ pub fn ignore_idle_signals() {
     ];
     let unread = Arc::default();
     for number in named.into_iter().chain(REAL_TIME_SIGNALS) {
-        // A system without one of them does not send it.
+        // Registration fails if the system lacks this signal, which then cannot arrive either.
         let _refused = flag::register(number, Arc::clone(&unread));
     }
 }
 
-/// Returns what to call before the process starts again, which would forget a signal. It ends the
-/// process if one has arrived, and lets later ones end it at once.
+/// Returns a function to call before the process restarts itself, because a restart would lose a
+/// received signal. The function ends the process if SIGTERM or SIGINT has already arrived, and
+/// makes a later signal end the process immediately.
 pub(crate) fn signal_guard() -> std::io::Result<impl Fn() + Send + Sync> {
     let received = Arc::default();
     let is_restarting = Arc::default();
@@ -139,7 +142,7 @@ pub(crate) struct Shutdown {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ShutdownStage {
     Serving,
-    /// New connections and requests are refused; those in flight continue.
+    /// New connections and requests are refused, while requests in flight continue.
     Draining,
     /// Connections are dropped.
     Closing,
@@ -148,12 +151,13 @@ enum ShutdownStage {
 #[derive(Default)]
 struct InFlight {
     count: AtomicUsize,
-    /// Until it is set, the end of a call wakes nobody, which would take a lock.
+    /// Whether the shutdown waits for `count` to reach zero. Until then, a call that ends skips the
+    /// notification, which would take a lock.
     is_awaited: AtomicBool,
     idle: Notify,
 }
 
-/// A request or connection that shutdown waits for, until the guard is dropped.
+/// Makes the shutdown wait for a request or a connection until this guard is dropped.
 pub(crate) struct RequestGuard {
     in_flight: Arc<InFlight>,
 }
@@ -177,8 +181,8 @@ impl Shutdown {
         self.stage.send_replace(ShutdownStage::Draining);
     }
 
-    /// Becomes true with [`Shutdown::begin`]; for services whose streams would not end by
-    /// themselves.
+    /// Returns a flag that becomes true when [`Shutdown::begin`] is called. Services use the flag
+    /// to end streams that would not end by themselves.
     #[must_use]
     pub(crate) fn stopping(&self) -> watch::Receiver<bool> {
         self.stopping.subscribe()
@@ -207,7 +211,7 @@ impl Shutdown {
 
     async fn reached(&self, stage: ShutdownStage) {
         let mut current = self.stage.subscribe();
-        // An error means the sender is gone, which `self` prevents.
+        // The wait fails only if the sender is dropped, which cannot happen while `self` exists.
         let _never = current.wait_for(|current| *current >= stage).await;
     }
 
@@ -223,22 +227,23 @@ impl Shutdown {
         RequestGuard::new(&self.connections)
     }
 
-    /// Notes that a client still takes what was sent to it.
+    /// Records that a client is still reading the data that was sent to it.
     pub(crate) fn note_traffic(&self) {
         self.has_traffic.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until no unary request is in flight, for `request_timeout` at most: what still runs
-    /// then is stuck. Then gives clients a moment to close the connections that were told to end, and
-    /// the rest of that time while answers are still on their way.
-    /// If the server cut a connection instead, a request could be on its way, and the client could
-    /// not know whether it may send it again.
+    /// Waits until no unary request is in flight, for at most `request_timeout`; a request that
+    /// still runs after that time is stuck. Then gives clients a moment to close the connections
+    /// that were asked to end, and extends that moment up to `request_timeout` while responses are
+    /// still being delivered. If the server closed a connection itself, a request could be in
+    /// transit, and the client could not know whether it is safe to retry.
     pub(crate) async fn drained(&self, request_timeout: Duration) {
         let start = tokio::time::Instant::now();
         if tokio::time::timeout(request_timeout, self.in_flight.idle()).await.is_err() {
             tracing::warn!("closing connections although requests are in flight");
         }
-        // Clients that do not react in time are cut off.
+        // The loop ends when all connections are closed, or when the remaining clients stop reading
+        // or run out of time.
         while tokio::time::timeout(CLOSE_TIMEOUT, self.connections.idle()).await.is_err()
             && self.has_traffic.swap(false, Ordering::Relaxed)
             && start.elapsed() < request_timeout

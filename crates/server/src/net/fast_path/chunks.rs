@@ -1,5 +1,6 @@
-//! Encodes a response chunk by chunk, as its client takes it. Values are copied only into the chunk
-//! that carries them, and listed keys are read only then.
+//! Encodes a response chunk by chunk, at the pace at which the client reads. A value is copied only
+//! into the chunk that carries it, and the keys of a listing are read from the store only when
+//! their chunk is encoded.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, ready};
@@ -20,30 +21,32 @@ use super::{FastPathReply, message_header, trailers};
 use crate::clients::budget::CHUNK;
 use crate::clients::call::Listed;
 
-// Field numbers.
+// The protobuf field numbers of the fields that this module encodes by hand.
 const RANGE_KVS: u32 = 2;
 const PUT_PREV_KV: u32 = 2;
 const DELETION_PREV_KVS: u32 = 3;
 const TXN_RESPONSES: u32 = 3;
 const KV_VALUE: u32 = 5;
 
-/// What is left of a message.
+/// Encodes one response message in chunks. The encoder holds the parts that it has not yet emitted.
 #[derive(Default)]
 pub(crate) struct ChunkEncoder {
     parts: VecDeque<Part>,
-    /// Their length.
+    /// The total encoded length of `parts`, in bytes.
     left: usize,
 }
 
 enum Part {
     Encoded(Bytes),
-    /// The number of a repeated field, and its items.
+    /// The protobuf field number of a repeated field, and the key-value pairs that remain to be
+    /// encoded in it.
     Keys(u32, std::vec::IntoIter<KeyValue>),
     Listed(Listed),
 }
 
 impl ChunkEncoder {
-    /// The reply with its header. `listed` has the keys that its ranges lack.
+    /// Creates an encoder for `reply`, preceded by its gRPC message header. `listed` has one entry
+    /// per range response, in order, which supplies the keys that are not yet in that response.
     pub(crate) fn new(reply: FastPathReply, listed: Vec<Option<Listed>>) -> Result<Self, Status> {
         let response = match reply {
             FastPathReply::Range(reply) => Response::ResponseRange(reply),
@@ -55,7 +58,8 @@ impl ChunkEncoder {
         Ok(Self::default().bytes(message_header(message.left)?.to_vec()).then(message))
     }
 
-    /// The body of a call that takes the way through all layers.
+    /// Converts the encoder into a response body, for calls that go through tonic instead of the
+    /// fast path.
     pub(crate) fn into_body(self) -> Body {
         let mut rest = Some(self);
         Body::new(StreamBody::new(futures::stream::poll_fn(move |context| {
@@ -70,12 +74,13 @@ impl ChunkEncoder {
         })))
     }
 
-    /// Bytes that are still to come.
+    /// Returns the number of bytes that remain to be emitted.
     pub(crate) fn left(&self) -> usize {
         self.left
     }
 
-    /// Also returns the number of the response's field in a `ResponseOp`.
+    /// Returns the field number that `response` has in a `ResponseOp`, and an encoder for
+    /// `response`.
     fn of(response: Response, listed: &mut impl Iterator<Item = Option<Listed>>) -> (u32, Self) {
         match response {
             Response::ResponseRange(RangeResponse { header, kvs, more, count }) => {
@@ -136,7 +141,8 @@ impl ChunkEncoder {
         self.bytes(start).then(inner)
     }
 
-    /// Appends the next chunk to `out`, which is empty. It may have no bytes, although more follow.
+    /// Appends the next chunk to `out`, which must be empty. A chunk may be empty even though more
+    /// chunks follow.
     pub(crate) fn poll_chunk(
         &mut self,
         context: &mut Context<'_>,
@@ -156,7 +162,8 @@ impl ChunkEncoder {
                     let kv = kvs.next().expect("there is one");
                     self.put_key(field, kv, out);
                 }
-                // One read for each chunk, because a range of deleted keys gives no bytes.
+                // Each chunk reads from the store at most once, because reads in a range of deleted
+                // keys produce no bytes and would never fill the chunk.
                 Some(Part::Listed(_)) if has_read || !out.is_empty() => break,
                 Some(Part::Listed(listed)) => {
                     match ready!(listed.chunks.poll_next_unpin(context)) {
@@ -177,7 +184,8 @@ impl ChunkEncoder {
         Poll::Ready(Ok(()))
     }
 
-    /// Encodes a key, and leaves a long value for the next chunks.
+    /// Encodes a key-value pair into `out`. A long value is queued for the following chunks
+    /// instead.
     fn put_key(&mut self, field: u32, kv: KeyValue, out: &mut Vec<u8>) {
         if kv.value.len() < CHUNK {
             return message::encode(field, &kv, out);
@@ -192,7 +200,7 @@ impl ChunkEncoder {
     }
 }
 
-/// Appends what comes before the `len` bytes of a field.
+/// Appends the tag and the length prefix of a length-delimited protobuf field of `len` bytes.
 fn put_start(out: &mut Vec<u8>, field: u32, len: usize) {
     encode_key(field, WireType::LengthDelimited, out);
     encode_varint(len as u64, out);

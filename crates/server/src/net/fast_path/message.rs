@@ -1,4 +1,4 @@
-//! Puts the message of a unary call together.
+//! Assembles the request message of a unary call from the bytes in which it arrives.
 
 use bytes::Bytes;
 use kelson_api::Message;
@@ -6,22 +6,24 @@ use tonic::Status;
 
 use super::MESSAGE_HEADER;
 
-/// A message that is on its way from the client.
+/// A request message that has only partly arrived.
 #[derive(Debug, Default)]
 pub(crate) struct PartialMessage {
     bytes: Vec<u8>,
 }
 
 impl PartialMessage {
-    /// Memory of what has arrived.
+    /// Returns the memory that the receive buffer occupies, in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.bytes.capacity()
     }
 
-    /// Adds received bytes. Returns the message at the end of the request, and `None` before.
+    /// Appends received bytes. Returns the message once the request has ended, and `None` until
+    /// then.
     ///
     /// # Errors
-    /// The message is too large, missing or cut. The request needs no more bytes then.
+    /// The message is too large, missing or truncated. No further bytes of the request need to be
+    /// added after an error.
     pub(crate) fn add(
         &mut self,
         received: &[u8],
@@ -31,7 +33,8 @@ impl PartialMessage {
         if self.bytes.is_empty() && is_end {
             return Some(message_in(received, bytes_max));
         }
-        // Grows like any vector, but not far beyond the announced length.
+        // The buffer doubles like any vector, but does not grow far beyond the length in the
+        // message header.
         if let Some(&[_, a, b, c, d]) = self.bytes.first_chunk()
             && self.bytes.capacity() < self.bytes.len() + received.len()
         {
@@ -44,7 +47,7 @@ impl PartialMessage {
             let len = u32::from_be_bytes([a, b, c, d]) as usize;
             check_header(flag, len, bytes_max).is_err()
         });
-        // More bytes than the message has are of no use.
+        // A request that already exceeds the largest allowed message is not buffered any further.
         if is_end || is_wrong || self.bytes.len() > bytes_max + MESSAGE_HEADER {
             return Some(message_in(&self.bytes, bytes_max));
         }
@@ -62,7 +65,8 @@ fn message_in(bytes: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
     Ok(Bytes::copy_from_slice(message))
 }
 
-/// Checks the header of a message.
+/// Checks that a gRPC message header announces an uncompressed message of at most `bytes_max`
+/// bytes.
 pub(super) fn check_header(flag: u8, len: usize, bytes_max: usize) -> Result<(), Status> {
     if flag != 0 {
         let text = "grpc: compressed flag set with identity or empty encoding";
@@ -81,7 +85,7 @@ pub(crate) const NOT_PROTOBUF: &str = "failed to decode Protobuf message: ";
 /// Decodes a message.
 ///
 /// # Errors
-/// The bytes are not such a message; the text is grpc-go's.
+/// The bytes are not a valid `T`. The error has the same text as in grpc-go.
 pub(crate) fn decode<T: Message + Default>(message: Bytes) -> Result<T, Status> {
     T::decode(message).map_err(|error| {
         let text = error.to_string();

@@ -1,8 +1,10 @@
-//! The direct way of the most frequent calls: from the HTTP/2 connection to their service, without
-//! the layers that serve all other methods. The behavior is the same.
+//! The fast path for the most frequent RPCs. The HTTP/2 connection calls the service itself, and
+//! bypasses the tonic layers that serve all other methods. Clients see the same behavior on both
+//! paths.
 //!
-//! `message` puts the message of a unary call together. `request_body` brings the body of any other
-//! call to its service, and `requests` reads the messages in it.
+//! `message` assembles the request message of a unary call. `request_body` passes the body of any
+//! other call to its service, and `requests` decodes the messages in that body. `chunks` encodes
+//! long responses.
 
 mod chunks;
 mod message;
@@ -28,13 +30,13 @@ pub(crate) use self::request_body::{BodySender, channel};
 pub(crate) use self::requests::{RequestSource, Requests};
 use crate::clients::call::Call;
 
-/// Compression flag and length, before each message.
+/// Length of the header that precedes each gRPC message: a compression flag and the message length.
 pub(crate) const MESSAGE_HEADER: usize = 5;
 
-/// Longest response. Source: etcd.
+/// Maximum length of a response message, in bytes. Source: etcd.
 const SEND_MAX: usize = i32::MAX as usize;
 
-/// A method that can be called directly.
+/// A gRPC method that the fast path serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are those of the API")]
 pub(crate) enum FastPathMethod {
@@ -47,7 +49,7 @@ pub(crate) enum FastPathMethod {
 }
 
 impl FastPathMethod {
-    /// The method that a request calls; `None` if it has to take the way through all layers, for
+    /// Returns the method that a request calls, or `None` if the request must go through tonic, for
     /// example because its message is compressed.
     pub(crate) fn of(head: &Head) -> Option<Self> {
         let method = match &head.path[..] {
@@ -69,21 +71,22 @@ impl FastPathMethod {
     }
 }
 
-/// A call. `T` is the message of a unary one, and the requests of a stream.
+/// A call on the fast path. `T` is the request message of a unary call, or the source of requests
+/// of a streaming call.
 pub(crate) struct FastPathRequest<'a, T> {
-    /// Its method.
+    /// The method that the client calls.
     pub method: FastPathMethod,
-    /// Its headers.
+    /// The HTTP/2 headers of the request.
     pub head: &'a Head,
     /// The common name in the client's certificate.
     pub common_name: Option<&'a str>,
-    /// Where the service notes what it learns about the call.
+    /// The record in which the service stores details of the call, for statistics and logs.
     pub call: &'a Arc<Call>,
-    /// What the client sends, not decoded.
+    /// The encoded request message, or the source of the encoded requests of a stream.
     pub input: T,
 }
 
-/// The response to a direct call.
+/// The response to a unary call on the fast path.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the names are those of the API")]
 pub(crate) enum FastPathReply {
@@ -94,7 +97,7 @@ pub(crate) enum FastPathReply {
 }
 
 impl FastPathReply {
-    /// Length of the message with its header.
+    /// Returns the encoded length of the response, including its gRPC message header.
     pub(crate) fn len(&self) -> usize {
         MESSAGE_HEADER
             + match self {
@@ -105,7 +108,7 @@ impl FastPathReply {
             }
     }
 
-    /// Appends the message with its header.
+    /// Appends the gRPC message header and the encoded response to `out`.
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
         let written = |out: &mut Vec<u8>| match self {
             Self::Range(reply) => reply.encode(out),
@@ -117,7 +120,8 @@ impl FastPathReply {
     }
 }
 
-/// The header of a response of `len` bytes.
+/// Returns the gRPC message header for a response of `len` bytes, or an error if the response is
+/// too long.
 pub(crate) fn message_header(len: usize) -> Result<[u8; MESSAGE_HEADER], Status> {
     if len > SEND_MAX {
         let text = format!("trying to send message larger than max ({len} vs. {SEND_MAX})");
@@ -127,7 +131,7 @@ pub(crate) fn message_header(len: usize) -> Result<[u8; MESSAGE_HEADER], Status>
     Ok([0, a, b, c, d])
 }
 
-/// Appends a message with its header.
+/// Appends a gRPC message header to `out`, followed by the message that `write` appends.
 pub(crate) fn put_message(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; MESSAGE_HEADER]);
@@ -136,13 +140,13 @@ pub(crate) fn put_message(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out[start + 1..start + MESSAGE_HEADER].copy_from_slice(&len.to_be_bytes());
 }
 
-/// A response of a stream, or a part of a long one.
+/// One response message of a stream, or one part of a long response message.
 pub(crate) struct MessagePart<M> {
-    /// `None` if it continues a message.
+    /// The first fields of a new message, or `None` if this part continues the previous message.
     pub(crate) head: Option<M>,
-    /// The encoded fields that follow.
+    /// Further fields of the message, which are already encoded.
     pub(crate) fields: Vec<bytes::Bytes>,
-    /// Bytes of the message that come in later parts.
+    /// The number of bytes of the message that follow in later parts.
     pub(crate) remaining: usize,
 }
 
@@ -154,12 +158,14 @@ impl<M> From<M> for MessagePart<M> {
 
 /// The responses of a stream.
 pub(crate) trait ReplyStream: Send {
-    /// Appends messages that are ready, with their headers, up to some size; the next call continues
-    /// a long one. Returns how many it has begun, and how the stream goes on.
+    /// Appends the messages that are ready to `out`, each with its header, up to a size limit. The
+    /// next call continues a message that did not fit. Returns the number of messages that were
+    /// begun, and the state of the stream.
     fn write(&mut self, context: &mut Context<'_>, out: &mut Vec<u8>) -> (u64, Progress);
 }
 
-/// The responses as the body of a call that takes the way through all layers.
+/// Converts the responses of a stream into a response body, for calls that go through tonic instead
+/// of the fast path.
 pub(crate) fn into_body(replies: Box<dyn ReplyStream>) -> Body {
     let mut replies = Some(replies);
     let mut end = None;
@@ -178,19 +184,19 @@ pub(crate) fn into_body(replies: Box<dyn ReplyStream>) -> Body {
     Body::new(StreamBody::new(frames))
 }
 
-/// The last frame of a call.
+/// Returns the trailers frame that ends a call with `status`.
 pub(crate) fn trailers(status: Status) -> Frame<bytes::Bytes> {
     let mut fields = status.into_http::<()>().into_parts().0.headers;
     fields.remove(http::header::CONTENT_TYPE);
     Frame::trailers(fields)
 }
 
-/// How a stream goes on.
+/// The state of a response stream after a call of [`ReplyStream::write`].
 #[derive(Debug)]
 pub(crate) enum Progress {
     /// More messages are ready.
     Ready,
-    /// The task is woken when there is more.
+    /// No message is ready. The task is woken when the next message is.
     Waiting,
     /// The call has ended with this status.
     Ended(Result<(), Status>),
@@ -199,17 +205,18 @@ pub(crate) enum Progress {
 /// The future of a unary call.
 pub(crate) type FastPathFuture = BoxFuture<'static, Result<FastPathReply, Status>>;
 
-/// The future of a stream's begin: it resolves when the call is admitted.
+/// The future that opens a streaming call. The future resolves when the call is admitted.
 pub(crate) type OpenFuture = BoxFuture<'static, Result<Box<dyn ReplyStream>, Status>>;
 
-/// The service behind the direct methods.
+/// The service that handles the methods of the fast path.
 pub(crate) trait FastPathService: Send + Sync {
-    /// Longest message that it accepts.
+    /// Returns the maximum length of a request message, in bytes.
     fn message_bytes_max(&self) -> usize;
 
-    /// Starts a unary call. Dropping the future cancels it.
+    /// Starts a unary call. Dropping the future cancels the call.
     fn call(&self, request: FastPathRequest<'_, bytes::Bytes>) -> FastPathFuture;
 
-    /// Starts a stream. Dropping the future, or later the responses, cancels it.
+    /// Starts a streaming call. Dropping the future, or the response stream that it returns,
+    /// cancels the call.
     fn open(&self, request: FastPathRequest<'_, RequestSource>) -> OpenFuture;
 }

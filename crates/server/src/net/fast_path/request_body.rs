@@ -1,4 +1,4 @@
-//! The body of a request, from its connection to the service that reads it.
+//! A channel that passes the body of a request from its connection to the service that reads it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,11 +9,12 @@ use hyper::body::{Body, Frame};
 use parking_lot::Mutex;
 use tonic::Status;
 
-/// A service that reads the body in another task wakes the connection after this many bytes, so
-/// that the client may send more.
+/// A service that reads the body in another task wakes the connection after reading this many
+/// bytes, so that the connection can reopen the client's flow control window.
 const REPORTED_BYTES: usize = 64 * 1024;
 
-/// Creates a body and the side that fills it. `connection` is woken when enough of it was read.
+/// Creates a request body and the sender that fills it. `connection` is woken when the service has
+/// read more than [`REPORTED_BYTES`] of the body.
 pub(crate) fn channel(connection: Waker) -> (BodySender, RequestBody) {
     let state =
         State { bytes: BytesMut::new(), end: End::Missing, reader: None, consumed: 0, connection };
@@ -22,13 +23,13 @@ pub(crate) fn channel(connection: Waker) -> (BodySender, RequestBody) {
 }
 
 struct State {
-    /// Received bytes that the service has still to read. The flow control windows limit them. They
-    /// share one buffer: a client that sends single bytes would fill far more memory than the
-    /// windows allow if each frame were kept by itself.
+    /// Received bytes that the service has not read yet. The flow control windows limit their
+    /// number. The bytes share one buffer: if each frame were stored separately, a client that
+    /// sends single bytes would use far more memory than the windows allow.
     bytes: BytesMut,
     end: End,
     reader: Option<Waker>,
-    /// Bytes that the service has read since the connection last asked.
+    /// The number of bytes that the service has read since the last call of `take_consumed`.
     consumed: usize,
     connection: Waker,
 }
@@ -37,11 +38,12 @@ struct State {
 enum End {
     Missing,
     Complete,
-    /// The client has canceled the call or is gone.
+    /// The client has canceled the call or has disconnected.
     Broken,
 }
 
-/// Fills a body. Dropping it before the end breaks the body off.
+/// The sending side of a request body. If the sender is dropped before the body is complete, the
+/// reader gets an error.
 pub(crate) struct BodySender(Arc<Mutex<State>>);
 
 impl BodySender {
@@ -58,7 +60,7 @@ impl BodySender {
         }
     }
 
-    /// Bytes that were read since the last call.
+    /// Returns the number of bytes that the service has read since the last call of this method.
     pub(crate) fn take_consumed(&self) -> usize {
         std::mem::take(&mut self.0.lock().consumed)
     }
@@ -78,7 +80,7 @@ impl Drop for BodySender {
     }
 }
 
-/// The body as its service reads it.
+/// The receiving side of a request body, which the service reads.
 pub(crate) struct RequestBody(Arc<Mutex<State>>);
 
 impl Body for RequestBody {

@@ -16,17 +16,17 @@ use super::{MESSAGE_HEADER, RequestBody};
 use crate::clients::budget::CHUNK;
 use crate::clients::call::Call;
 
-/// Where the requests of a stream come from.
+/// The input of a streaming call, from which [`Requests`] decodes the request messages.
 pub(crate) struct RequestSource {
     /// The body of the call.
     pub(crate) body: RequestBody,
-    /// Counts the messages.
+    /// The metric that counts received messages.
     pub(crate) received: IntCounter,
-    /// Holds the memory of a message that is arriving.
+    /// The call that is charged for the memory of a partly received message.
     pub(crate) call: Arc<Call>,
 }
 
-/// The requests of a stream. It ends after the first error.
+/// The decoded request messages of a streaming call. The stream ends after the first error.
 pub(crate) struct Requests<T> {
     body: Option<RequestBody>,
     bytes: BytesMut,
@@ -50,7 +50,8 @@ impl<T> Requests<T> {
         }
     }
 
-    /// The next message in the received bytes.
+    /// Removes the next message from the receive buffer. Returns `None` if the message is not
+    /// complete yet.
     fn take(&mut self) -> Option<Result<Bytes, Status>> {
         let &[flag, a, b, c, d] = self.bytes.first_chunk::<MESSAGE_HEADER>()?;
         let len = u32::from_be_bytes([a, b, c, d]) as usize;
@@ -61,7 +62,8 @@ impl<T> Requests<T> {
             return None;
         }
         self.bytes.advance(MESSAGE_HEADER);
-        // A copy, so that neither a watcher nor an idle stream keeps the whole buffer.
+        // The message is copied, so that neither a watcher nor an idle stream keeps the whole
+        // buffer alive.
         let message = Bytes::copy_from_slice(&self.bytes[..len]);
         self.bytes.advance(len);
         if self.bytes.is_empty() {

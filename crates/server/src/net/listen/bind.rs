@@ -1,4 +1,5 @@
-//! Binds a TCP address by the rules of Go, so that the flags of an etcd reach the same clients.
+//! Binds a TCP address by the same rules as Go, so that etcd's listen flags accept the same clients
+//! in Kelson as in etcd.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -16,13 +17,14 @@ const ADDRESS_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Pause between two attempts to bind.
 const ADDRESS_RETRY: Duration = Duration::from_millis(10);
 
-/// Length of the queue of connections to accept. The system limits it to `net.core.somaxconn`.
+/// Length of the queue of connections that wait to be accepted. The kernel limits the length to
+/// `net.core.somaxconn`.
 const BACKLOG: u32 = 4096;
 
-/// Binds the address of a URL. Retries for up to [`ADDRESS_WAIT_MAX`] while it is in use.
+/// Binds the address of a URL. Retries for up to [`ADDRESS_WAIT_MAX`] while the address is in use.
 pub(super) fn bind_tcp(url: &Url, config: &Config) -> io::Result<TcpListener> {
     let mut address = resolve(url)?;
-    // A socket for both families would take the port from a URL of the other family.
+    // A dual-stack socket would take the port away from a listen URL of the other address family.
     let is_shared = shares_port(address, config);
     if address.ip().is_unspecified() && !is_shared {
         let any =
@@ -47,13 +49,13 @@ pub(super) fn bind_tcp(url: &Url, config: &Config) -> io::Result<TcpListener> {
     }
 }
 
-/// Writes an IPv4 address as one, also if it has come as `::ffff:10.0.0.1`.
+/// Converts an IPv4-mapped IPv6 address such as `::ffff:10.0.0.1` into a plain IPv4 address.
 pub(super) fn canonical(mut address: SocketAddr) -> SocketAddr {
     address.set_ip(address.ip().to_canonical());
     address
 }
 
-/// If a name has several addresses, one of IPv4 is preferred.
+/// Resolves the host of a URL. If the host has several addresses, an IPv4 address is preferred.
 fn resolve(url: &Url) -> io::Result<SocketAddr> {
     let host = if url.host().is_empty() { "::" } else { url.host() };
     let addresses: Vec<SocketAddr> = (host, url.port()).to_socket_addrs()?.map(canonical).collect();
@@ -61,7 +63,7 @@ fn resolve(url: &Url) -> io::Result<SocketAddr> {
     Ok(*ipv4.or(addresses.first()).ok_or(io::ErrorKind::AddrNotAvailable)?)
 }
 
-/// Whether a listen URL has the same port, and an address of the other family.
+/// Returns whether any listen URL has the same port as `address`, but the other address family.
 fn shares_port(address: SocketAddr, config: &Config) -> bool {
     let lists = [
         &config.listen_client_urls,
@@ -74,14 +76,15 @@ fn shares_port(address: SocketAddr, config: &Config) -> bool {
     others.any(|other| other.is_ipv4() != address.is_ipv4())
 }
 
-/// The option is always set, because `net.ipv6.bindv6only` changes its default.
+/// Creates an IPv6 socket. `IPV6_V6ONLY` is always set explicitly, because `net.ipv6.bindv6only`
+/// changes its default.
 fn ipv6_socket(is_ipv6_only: bool) -> io::Result<TcpSocket> {
     let socket = TcpSocket::new_v6()?;
     SockRef::from(&socket).set_only_v6(is_ipv6_only)?;
     Ok(socket)
 }
 
-/// Whether the kernel has IPv6, and lets such a socket take clients of IPv4.
+/// Returns whether the kernel supports IPv6 sockets that also accept IPv4 clients.
 fn maps_ipv4() -> bool {
     let loopback = SocketAddr::new(IpAddr::V6(Ipv4Addr::LOCALHOST.to_ipv6_mapped()), 0);
     ipv6_socket(false).and_then(|socket| socket.bind(loopback)).is_ok()

@@ -1,4 +1,5 @@
-//! One accepted connection: its TLS handshake, the check of the client, and its requests.
+//! Serves one accepted connection: performs the TLS handshake, checks the client's certificate, and
+//! handles the requests.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -29,18 +30,19 @@ use super::{ClientCommonName, HttpResponse};
 use crate::clients::remote::Remote;
 use crate::net::shutdown::Shutdown;
 
-/// Longest TLS handshake.
+/// Maximum duration of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Longest wait for the first byte on an address that serves both TLS and plain connections.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// With or without TLS. As a trait object, it lets the HTTP servers be compiled once.
+/// A socket with or without TLS. The socket is used as a trait object, so that the HTTP servers are
+/// compiled only once.
 trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
-/// An accepted connection, with all it needs.
+/// An accepted connection, with the settings and the request handler of its listener.
 pub(super) struct Connection<H> {
     pub(super) handshakes: Arc<Semaphore>,
     pub(super) tls: Option<Arc<ServerTls>>,
@@ -49,7 +51,7 @@ pub(super) struct Connection<H> {
     pub(super) grpc: Option<GrpcSource>,
     pub(super) shutdown: Shutdown,
     pub(super) handler: H,
-    /// Released when the connection ends.
+    /// The connection's share of the connection limit, which is released when the connection ends.
     pub(super) _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -65,12 +67,13 @@ where
         let Some(tls) = &self.tls else {
             return self.serve(Box::new(stream), address, None, false).await;
         };
-        // The connection waits for the first byte before it takes one of the permits for
-        // handshakes, so that silent clients cannot use them up.
+        // The connection waits for its first byte before it takes a handshake permit, so that
+        // clients that send nothing cannot use up the permits.
         let timeout = if self.takes_plain { FIRST_BYTE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
         let is_tls = match tokio::time::timeout(timeout, stream.first_byte()).await {
             Ok(Ok(Some(first))) => first == TLS_HANDSHAKE,
-            // Load balancers and probes only open a connection to see whether that works.
+            // Load balancers and probes open a connection only to test the port, so this is not
+            // logged.
             Ok(Ok(None) | Err(_)) => return,
             Err(_) if self.takes_plain => return,
             Err(_) => return self.log_rejected(&peer_name, "the TLS handshake took too long"),
@@ -88,7 +91,8 @@ where
             let _permit = self.handshakes.acquire().await;
             let mut settings = tls.current().await;
             if self.rules.refuses_http2() {
-                // A probe that offers both protocols then gets HTTP/1.
+                // With the ALPN order reversed, a health probe that offers both protocols gets
+                // HTTP/1.
                 Arc::make_mut(&mut settings).alpn_protocols.reverse();
             }
             TlsAcceptor::from(settings).accept(stream).await
@@ -154,7 +158,8 @@ where
                 let remote = Arc::clone(&client.remote);
                 let shutdown = self.shutdown.clone();
                 let writer = NotedWriter { writer, remote, _open: shutdown.connection(), shutdown };
-                // In a box, because most connections use HTTP/2 and would only carry its memory.
+                // The future is boxed, because most connections use HTTP/2 and would otherwise
+                // reserve its memory for nothing.
                 Box::pin(self.serve_http1(tokio::io::join(reader, writer), client)).await;
             }
             Err(error) => tracing::debug!(%error, "connection ended"),
@@ -182,7 +187,8 @@ where
                 }
             }
         }
-        // A socket that is closed while the client still sends drops what the client has yet to read.
+        // Closing a socket while the client is still sending discards the data that the client has
+        // not read yet, so the remaining input is drained first.
         let Some((mut stream, is_protocol_error)) = server.into_unread() else { return };
         let read_rest = async {
             stream.shutdown().await?;
@@ -216,7 +222,8 @@ where
             async move { Ok::<_, Infallible>(answer.await.map(|body| half_close.response(body))) }
         });
         let mut builder = http1::Builder::new();
-        // hyper counts the time between two requests as time for the headers of the next one.
+        // The header timeout is disabled, because hyper counts the idle time between two requests
+        // as time for reading the next request's headers.
         builder.header_read_timeout(None);
         let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
         let mut connection = std::pin::pin!(connection);
@@ -237,7 +244,8 @@ where
     }
 }
 
-/// Reads until it is clear whether the client uses HTTP/2. Returns what was read.
+/// Reads until the bytes show whether the client uses HTTP/2. Returns the bytes that were read, and
+/// true for HTTP/2.
 async fn first_bytes<S: AsyncRead + Unpin>(stream: &mut S) -> std::io::Result<(Vec<u8>, bool)> {
     let mut received = Vec::with_capacity(PREFACE.len());
     while stream.read_buf(&mut received).await? > 0 {

@@ -1,6 +1,7 @@
-//! Answers a client of HTTP/1 that closes its sending side after its request, as `nc` does. hyper takes
-//! the end of input for a disconnect, and so it is for calls that wait. So hyper learns of it when the
-//! response is sent, or as soon as the exchange has to wait for more input or further messages.
+//! Supports HTTP/1 clients that close their sending side after the request, as `nc` does. hyper
+//! treats the end of input as a disconnect, which is correct only for calls that wait. This module
+//! therefore hides the end of input from hyper until the response is sent, or until the exchange
+//! has to wait for more input or for further response messages.
 
 use std::io;
 use std::pin::Pin;
@@ -11,20 +12,23 @@ use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What the end of input means for one connection. Its requests have this among their extensions.
+/// Controls when the end of input of one connection is reported to hyper. Each request of the
+/// connection has this value among its extensions.
 #[derive(Clone, Default)]
 pub(crate) struct HalfClose(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
     owed: Owed,
-    /// Set while the end of input is held back.
+    /// The task that reads the socket. This field is set while the end of input is hidden from
+    /// hyper.
     reader: Option<Waker>,
-    /// The task that has last waited for a request's body. It may be another one than that of the connection.
+    /// The task that most recently waited for a request body. This task may differ from the task of
+    /// the connection.
     waiter: Option<Waker>,
 }
 
-/// What comes before the end of input.
+/// The output that must be completed before the end of input is reported to hyper.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Owed {
     #[default]
@@ -38,7 +42,7 @@ impl HalfClose {
         self.0.lock().owed = Owed::Response;
     }
 
-    /// The end of input cancels the current request.
+    /// Treats the end of input as a disconnect, which cancels the current request.
     pub(crate) fn take_for_disconnect(&self) {
         self.0.lock().release();
     }
@@ -108,7 +112,7 @@ impl<B> Drop for ExchangedBody<B> {
     }
 }
 
-/// A socket that holds the end of its input back.
+/// A socket that delays reporting the end of its input until [`HalfClose`] allows it.
 pub(super) struct HalfClosing<S> {
     stream: S,
     half_close: HalfClose,
@@ -124,7 +128,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for HalfClosing<S> {
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         let has_ended = match &read {
             Ok(()) => room > 0 && buffer.remaining() == room,
-            // TLS without its alert `close_notify`.
+            // A TLS client closed the connection without sending the `close_notify` alert.
             Err(error) => error.kind() == io::ErrorKind::UnexpectedEof,
         };
         let mut state = self.half_close.0.lock();

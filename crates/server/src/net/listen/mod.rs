@@ -30,17 +30,18 @@ pub(crate) use self::rules::ConnectionRules;
 use self::stream::AcceptedStream;
 use crate::net::shutdown::Shutdown;
 
-/// Open files that client connections cannot use, beside value files. A database takes 81, and a second one is open
-/// while the first is rewritten or a snapshot is received. The log and other members need the rest.
+/// Number of file descriptors that client connections cannot use, in addition to those for value
+/// files. A database needs 81, and a second database is open while the first is rewritten or a
+/// snapshot is received. The log and the connections to other members need the rest.
 const RESERVED_FILES: u64 = 268;
 
-/// Client connections may use at least one in this many open files, even if [`RESERVED_FILES`]
-/// leave fewer. More than one connection must be possible, because each client listener already
-/// reserves one for the next client.
+/// Client connections may always use at least the limit of open files divided by this number, even
+/// if [`RESERVED_FILES`] would leave fewer. More than one connection must be possible, because each
+/// client listener already reserves one connection for its next client.
 const FILES_PER_CONNECTION_MAX: u64 = 8;
 
-/// Most concurrent TLS handshakes per listener. More have to wait, so that many new connections at
-/// once leave processor time to established ones.
+/// Maximum number of concurrent TLS handshakes per listener. Further handshakes wait, so that a
+/// burst of new connections leaves CPU time for the established connections.
 const HANDSHAKES_MAX: usize = 512;
 
 /// A response of this server.
@@ -55,13 +56,14 @@ pub(crate) struct OverTls;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClientCommonName(pub Arc<str>);
 
-/// Limits the number of open client connections. All client listeners share it.
+/// Limits the number of open client connections. All client listeners share one limit.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionLimit(Arc<Semaphore>);
 
 impl ConnectionLimit {
-    /// Raises the soft limit of open files to the hard limit, and allows as many connections, less
-    /// `RESERVED_FILES`, but at least one for every `FILES_PER_CONNECTION_MAX` files.
+    /// Raises the soft limit of open files to the hard limit, and derives the connection limit from
+    /// the result. The connection limit is the number of files that are not reserved, but at least
+    /// one for every `FILES_PER_CONNECTION_MAX` files.
     #[must_use]
     pub(crate) fn from_open_files() -> Self {
         use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -89,7 +91,7 @@ fn connections_within(files: u64) -> u64 {
 pub(crate) struct Listener {
     socket: ListenSocket,
     tls: Option<Arc<ServerTls>>,
-    /// Also serve connections without TLS, even if there is a certificate.
+    /// Whether the listener also serves connections without TLS, even if it has a certificate.
     takes_plain: bool,
     url: Url,
 }
@@ -104,8 +106,8 @@ impl Listener {
     /// Binds one listen URL. `tls` is used if the URL requires TLS.
     ///
     /// # Errors
-    /// The address is in use or not one of this machine, a name does not resolve, or the URL
-    /// requires TLS but there is no certificate.
+    /// The address is in use or does not belong to this machine, a name does not resolve, or the
+    /// URL requires TLS but there is no certificate.
     pub(crate) fn bind(
         url: &Url,
         config: &Config,
@@ -121,11 +123,12 @@ impl Listener {
         Ok(Self { socket, tls: acceptor(url, tls)?, takes_plain: !url.is_tls(), url: url.clone() })
     }
 
-    /// Binds all URLs like [`Listener::bind`]. Two URLs may name the same TCP address with and
-    /// without TLS; the first byte of a connection then tells which of them it uses.
+    /// Binds all URLs like [`Listener::bind`]. Two URLs may name the same TCP address, one with TLS
+    /// and one without. The first byte of each connection then determines whether the connection
+    /// uses TLS.
     ///
     /// # Errors
-    /// As for `bind`, with the URL.
+    /// The errors of [`Listener::bind`], together with the URL that failed.
     pub(crate) fn bind_all(
         urls: &[Url],
         config: &Config,
@@ -155,13 +158,14 @@ impl Listener {
         Ok(())
     }
 
-    /// Whether the listener serves connections without TLS, and with TLS.
+    /// Returns two flags: whether the listener serves connections without TLS, and whether it
+    /// serves connections with TLS.
     #[must_use]
     pub(crate) fn serves(&self) -> (bool, bool) {
         (self.takes_plain, self.tls.is_some())
     }
 
-    /// The URL it was bound to.
+    /// Returns the URL to which the listener was bound.
     #[must_use]
     pub(crate) fn url(&self) -> &Url {
         &self.url
@@ -176,8 +180,8 @@ impl Listener {
         }
     }
 
-    /// Serves connections until the shutdown begins, then returns. Open connections continue until
-    /// they are drained or closed. `grpc` has the services that clients may call directly.
+    /// Accepts and serves connections until the shutdown begins, then returns. Open connections
+    /// continue until they are drained or closed. `grpc` provides the services for the fast path.
     pub(crate) async fn serve<H, F>(
         self,
         rules: ConnectionRules,
@@ -228,8 +232,8 @@ impl Listener {
         }
     }
 
-    /// Accepts the next connection. Errors are logged and retried: either a single connection was
-    /// reset, or the process has no free files and can only wait.
+    /// Accepts the next connection. After an error, this method logs it and retries: either a
+    /// single connection was reset, or the process has no free file descriptors and can only wait.
     async fn accept(
         &self,
         limit: Option<&ConnectionLimit>,

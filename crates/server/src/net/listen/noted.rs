@@ -1,5 +1,6 @@
-//! Notes when a client takes bytes over HTTP/1 or a WebSocket. It then does not count as silent, and a
-//! member that stops waits for it. Only the socket shows that: hyper buffers 400 kB.
+//! Records when a client receives bytes over HTTP/1 or a WebSocket. Such a client does not count as
+//! stalled, and a member that is stopping waits for it. Progress is visible only at the socket,
+//! because hyper buffers 400 kB.
 
 use std::io;
 use std::pin::Pin;
@@ -15,7 +16,8 @@ pub(super) struct NotedWriter<W> {
     pub(super) writer: W,
     pub(super) remote: Arc<Remote>,
     pub(super) shutdown: Shutdown,
-    /// A WebSocket outlives the task of its connection.
+    /// Makes a graceful shutdown wait for the socket. The guard is stored here because a WebSocket
+    /// outlives the task of its connection.
     pub(super) _open: RequestGuard,
 }
 

@@ -9,16 +9,16 @@ use tokio::sync::watch;
 
 use super::http2::FREQUENT_FIELDS;
 
-/// HTTP/2 flow control windows for received data. A stream can hold several requests of the default
-/// size limit, and a connection the windows of two streams.
+/// HTTP/2 flow control windows for received data. A stream's window holds several requests of the
+/// default size limit, and a connection's window holds the windows of two streams.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 
-/// Responses of a connection that may wait for a client that does not accept them. This is far more
-/// than many lists of large clusters take at once.
+/// Maximum number of response bytes that a connection queues for a client that does not read them.
+/// The limit is far more than many concurrent lists of a large cluster need.
 const QUEUED_BYTES_MAX: usize = 1024 * 1024 * 1024;
 
-/// Longest list of headers of a request, for clients with large tokens. Source: Go.
+/// Maximum total size of a request's headers, which leaves room for large tokens. Source: Go.
 const HEADERS_BYTES_MAX: u32 = 1024 * 1024;
 
 /// Shortest time between pings if the flag is 0. Source: grpc-go's default.
@@ -32,13 +32,15 @@ pub(crate) struct ConnectionRules {
     keepalive_timeout: Duration,
     /// Shortest time between two pings of a client; `None` means no limit.
     ping_min_time: Option<Duration>,
-    /// Count the pings only on connections without TLS.
+    /// Whether connections with TLS are exempt from `ping_min_time`.
     takes_pings_over_tls: bool,
-    /// Refuse a certificate that is not valid for the address of the connection.
+    /// Whether to refuse a client certificate that is not valid for the connection's remote
+    /// address.
     pub(super) checks_addresses: bool,
     /// Kind of the listener (`client` or `peer`), for the log.
     pub(super) endpoint: &'static str,
-    /// While this has a reason, connections with HTTP/2 are closed.
+    /// The reason why the member is on standby, if any. While there is a reason, HTTP/2 connections
+    /// are closed.
     standby: Option<watch::Receiver<Option<Standby>>>,
 }
 
@@ -66,21 +68,23 @@ impl ConnectionRules {
         }
     }
 
-    /// The same rules for a listener that serves gRPC and HTTP. There, etcd hands connections over
-    /// TLS to a server that does not count pings, and clients like jetcd ping idle connections.
+    /// Returns these rules for a listener that serves both gRPC and HTTP, where TLS connections
+    /// have no ping limit. On such a listener, etcd passes TLS connections to a server that does
+    /// not count pings, and clients such as jetcd ping idle connections.
     #[must_use]
     pub(crate) fn serving_http(&self) -> Self {
         Self { takes_pings_over_tls: true, ..self.clone() }
     }
 
-    /// The same rules without a limit on pings, for listeners that serve no gRPC to clients.
+    /// Returns these rules without a limit on pings, for listeners that do not serve gRPC to
+    /// clients.
     #[must_use]
     pub(crate) fn without_ping_limit(&self) -> Self {
         Self { ping_min_time: None, ..self.clone() }
     }
 
-    /// The same rules for connections of other members. The limit on streams is meant for clients;
-    /// between members it would delay heartbeats and votes.
+    /// Returns these rules for connections from other members, without limits on pings and streams.
+    /// The stream limit is meant for clients; between members it would delay heartbeats and votes.
     #[must_use]
     pub(crate) fn of_peers(&self) -> Self {
         let max_concurrent_streams = u32::MAX;
@@ -88,14 +92,16 @@ impl ConnectionRules {
         Self { endpoint: "peer", max_concurrent_streams, ..rules }
     }
 
-    /// The same rules, but a certificate must be valid for the address of the connection.
+    /// Returns these rules with the added requirement that a client certificate is valid for the
+    /// connection's remote address.
     #[must_use]
     pub(crate) fn checking_addresses(&self) -> Self {
         Self { checks_addresses: true, ..self.clone() }
     }
 
-    /// The same rules, but no HTTP/2 while the member stands by. A client sends calls to each endpoint that has
-    /// begun HTTP/2, and repeats no write that fails there. Probes use HTTP/1.
+    /// Returns these rules, changed to refuse HTTP/2 while the member is on standby. A client sends
+    /// calls to every endpoint that has completed the HTTP/2 handshake, and does not retry a write
+    /// that fails there. Health probes still work, because they use HTTP/1.
     #[must_use]
     pub(crate) fn refusing_grpc_during(&self, standby: watch::Receiver<Option<Standby>>) -> Self {
         Self { standby: Some(standby), ..self.clone() }
@@ -105,7 +111,7 @@ impl ConnectionRules {
         self.standby.as_ref().is_some_and(|standby| standby.borrow().is_some())
     }
 
-    /// Returns when [`Self::refuses_http2`] holds.
+    /// Waits until [`Self::refuses_http2`] is true.
     pub(super) async fn until_http2_is_refused(&self) {
         if let Some(mut standby) = self.standby.clone()
             && standby.wait_for(Option::is_some).await.is_ok()

@@ -15,11 +15,13 @@ use super::bind::canonical;
 /// First byte of a TLS handshake. No HTTP request begins with it.
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 
-/// A quiet TCP connection is probed after this time, and then at this interval.
+/// TCP keepalive probes start after a connection has been idle for this long, and repeat at the
+/// same interval.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// Most bytes that wait in the kernel for a client. Otherwise megabytes do, and a client that reads
-/// slowly but steadily seems silent for many seconds.
+/// Maximum number of unsent bytes that the kernel buffers for a client. Without this limit the
+/// kernel buffers megabytes, and a client that reads slowly but steadily appears stalled for many
+/// seconds.
 const UNSENT_MAX: u32 = 256 << 10;
 
 /// An accepted stream.
@@ -41,10 +43,11 @@ impl AcceptedStream {
         Self::Tcp(stream)
     }
 
-    /// Waits for the first byte and does not consume it; `None` if the client disconnects before. A
-    /// Unix socket is not waited for: only its URL tells whether it uses TLS.
+    /// Waits for the first byte without consuming it. Returns `None` if the client disconnects
+    /// first. For a Unix socket, this method returns [`TLS_HANDSHAKE`] immediately, because the URL
+    /// alone determines whether the socket uses TLS.
     pub(super) async fn first_byte(&self) -> io::Result<Option<u8>> {
-        // `readable` may return before there is anything to read.
+        // This code uses `peek`, because `readable` may return before there is anything to read.
         let mut first = [0];
         match self {
             Self::Tcp(stream) => Ok((stream.peek(&mut first).await? == 1).then_some(first[0])),

@@ -1,5 +1,6 @@
-//! The running calls of one connection. The task of the connection polls them, and only those that
-//! were woken, so a call costs neither a task nor, in the usual case, an allocation of its own.
+//! The running calls of one connection. The connection's task polls the calls itself, and polls
+//! only the calls that were woken. A call therefore needs neither a task nor, in the usual case, an
+//! allocation of its own.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,17 +9,17 @@ use std::task::{Wake, Waker};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
-/// Slots for calls that a connection keeps while it has none.
+/// Maximum number of call slots that a connection keeps while no call is running.
 const KEPT: usize = 64;
 
-/// Names a running call. It is never used again for another one.
+/// Identifies a running call. A key is never reused for another call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CallKey {
     index: u32,
     number: u32,
 }
 
-/// The running calls. `W` is the work that is left of a call.
+/// The running calls of one connection. `W` is the remaining work of a call.
 pub(super) struct Calls<W> {
     slots: Vec<CallSlot<W>>,
     free: Vec<u32>,
@@ -64,7 +65,7 @@ impl<W> Calls<W> {
         Self { slots: Vec::new(), free: Vec::new(), next_number: 0, list: Arc::default() }
     }
 
-    /// Reserves the place of a new call.
+    /// Reserves a slot for a new call.
     pub(super) fn reserve(&mut self) -> CallKey {
         let index = self.free.pop().unwrap_or_else(|| {
             let index = u32::try_from(self.slots.len()).expect("streams have 31 bits");
@@ -89,7 +90,7 @@ impl<W> Calls<W> {
         self.slots[key.index as usize].work = Some(work);
     }
 
-    /// Ends a call, and drops its work if it has any. Does nothing if it has ended already.
+    /// Ends a call and drops its remaining work. Does nothing if the call has already ended.
     pub(super) fn end(&mut self, key: CallKey) {
         let Some(slot) = self.slots.get_mut(key.index as usize) else { return };
         if slot.number != key.number {
@@ -104,7 +105,7 @@ impl<W> Calls<W> {
         }
     }
 
-    /// Lets a call run in the next round.
+    /// Schedules a call to be polled in the connection's next round.
     pub(super) fn wake(&self, key: CallKey) {
         let slot = self.slots.get(key.index as usize);
         if let Some(slot) = slot.filter(|slot| slot.number == key.number) {
@@ -117,17 +118,17 @@ impl<W> Calls<W> {
         std::mem::swap(&mut *self.list.indexes.lock(), woken);
     }
 
-    /// The work of a woken call; `None` if it has ended.
+    /// Takes the remaining work of a woken call. Returns `None` if the call has ended.
     pub(super) fn take_work(&mut self, index: u32) -> Option<(CallKey, W)> {
         let slot = self.slots.get_mut(index as usize)?;
-        // It can be woken again from here on.
+        // Clearing the flag allows the call to be woken again.
         slot.call_waker.is_woken.swap(false, Ordering::AcqRel);
         let key = CallKey { index, number: slot.number };
         Some((key, slot.work.take()?))
     }
 
-    /// Lets no call wake the task of the connection until [`Self::sleep`]. tokio answers a task that is
-    /// woken while it runs by waking another thread.
+    /// Prevents calls from waking the connection's task until [`Self::sleep`] is called. If a task
+    /// is woken while it runs, tokio wakes another thread.
     pub(super) fn stay_awake(&self) {
         self.list.connection.take();
     }
@@ -179,7 +180,7 @@ mod tests {
         calls.keep(new, "new");
         calls.end(old);
         waker.wake();
-        // The new call is polled once in vain, and stays.
+        // The stale waker causes one spurious poll of the new call, but does not end that call.
         assert_eq!(woken(&calls), [0]);
         assert_eq!(calls.take_work(0), Some((new, "new")));
     }

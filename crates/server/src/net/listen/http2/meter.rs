@@ -1,5 +1,5 @@
-//! Tells the member's `Activity` what only a connection knows: the memory of its queues and calls, what
-//! its client does not accept, and how it ends.
+//! Reports the state of one connection to the member's `Activity`: the memory of its queues and
+//! calls, the responses that its client does not read, and how the connection ends.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,17 +16,18 @@ use crate::clients::call::{Blockage, Call};
 use crate::clients::remote::Remote;
 use crate::clients::stalls::Stalls;
 
-/// No proxy takes a shorter silence for an idle connection.
+/// Minimum idle time after which a closed connection is attributed to the idle timeout of a proxy.
+/// No proxy has a shorter timeout.
 const IDLE_MIN: Duration = Duration::from_secs(4);
 
-/// Memory of any open call, beside its messages.
+/// The memory that is charged for each open call, in addition to its messages.
 pub(super) const CALL_BYTES: usize = 1 << 10;
 
-/// What a response has to do next.
+/// Whether a response may send more data, must wait, or must end.
 pub(super) enum SendState {
     Send,
     Wait,
-    /// Its stream was reset, because others need its memory.
+    /// The response's stream was reset, because other calls need its memory.
     End,
 }
 
@@ -34,7 +35,8 @@ pub(super) struct Meter {
     /// `None` until the connection serves gRPC.
     accounting: Option<Accounting>,
     pub(super) time_slices: TimeSlices,
-    /// Bytes of messages that the client had accepted at the end of the last round.
+    /// The total number of message bytes that had been sent to the client at the end of the last
+    /// round.
     sent: u64,
     last_traffic: Instant,
 }
@@ -64,7 +66,8 @@ impl Accounting {
         {
             *self = Self::new(Arc::clone(activity), Arc::clone(connection_budget));
         }
-        // In whole chunks, so that small calls seldom touch what all threads share.
+        // The amounts are rounded down to whole chunks, so that small calls rarely update the
+        // budget that all threads share.
         let rounded = |bytes| bytes / CHUNK * CHUNK;
         self.queues.set(rounded(connection.queued_memory() + connection.unconsumed()));
         self.calls.set(rounded(connection.open_streams() * CALL_BYTES));
@@ -83,8 +86,8 @@ impl Meter {
         ));
     }
 
-    /// Notes a round of reading, running and writing that began at `start`. Returns whether the client
-    /// has sent or accepted anything.
+    /// Records a round of reading, running calls and writing that began at `start`. Returns whether
+    /// the client has sent or received any data.
     pub(super) fn note_round<T: Default>(
         &mut self,
         connection: &Connection<T>,
@@ -106,12 +109,12 @@ impl Meter {
         has_read || has_sent
     }
 
-    /// Notes that the client has sent or taken a part of a message.
+    /// Records that the client has sent or received a part of a message.
     pub(super) fn note_progress(&self) {
         self.accounting.iter().for_each(|accounting| accounting.connection_budget.note_progress());
     }
 
-    /// Notes that the other side has closed the connection although streams were open.
+    /// Records that the remote side has closed the connection while streams were still open.
     pub(super) fn note_cut(&self, remote: &Remote, now: Instant) {
         let idle = now - self.last_traffic;
         if let (Some(accounting), Some(client)) = (&self.accounting, remote.client.get())
@@ -121,8 +124,8 @@ impl Meter {
         }
     }
 
-    /// Refuses a new call if the budget is used up and this connection has more than its share.
-    /// Returns a reservation for the headers if they are long.
+    /// Refuses a new call if the memory budget is exhausted and this connection holds more than its
+    /// share. Returns a memory reservation for the headers if they are long.
     pub(super) fn admit<T: Default>(
         &mut self,
         connection: &Connection<T>,
@@ -143,7 +146,7 @@ impl Meter {
         if !accounting.connection_budget.exceeds_minimum() {
             return Ok(reservation);
         }
-        // Renewals have room of their own, which their service checks.
+        // Lease renewals have a separate part of the budget, which the Lease service checks.
         let is_renewal = head.path == "/etcdserverpb.Lease/LeaseKeepAlive" && bytes <= CHUNK;
         if is_renewal || accounting.queues.is_within_limits() {
             return Ok(reservation);
@@ -171,8 +174,9 @@ impl Meter {
         if !accounting.activity.stalls.block(call, Blockage { task: task.clone(), queued }) {
             return SendState::Wait;
         }
-        // Clients see Unavailable, after which they resume a watch or repeat a list that was in the way of
-        // a compaction, and ResourceExhausted.
+        // Clients see `RefusedStream` as `Unavailable`, after which they resume a watch or retry a
+        // list that was blocking a compaction. Clients see `EnhanceYourCalm` as
+        // `ResourceExhausted`.
         let may_repeat = Stalls::is_list_in_the_way(call) || call.notes().watch.is_some();
         connection.reset(
             stream,

@@ -1,6 +1,7 @@
-//! Serves one HTTP/2 connection of a client or a member, in one task: reads what has arrived, runs the
-//! calls that can continue, and writes all responses together. `kelson_http2` has the protocol. The most
-//! frequent calls go directly to their service; all others go to the handler of the listener.
+//! Serves one HTTP/2 connection of a client or a member in a single task. The task reads the bytes
+//! that have arrived, runs the calls that can continue, and writes all responses together.
+//! `kelson_http2` implements the protocol. The most frequent RPCs take the fast path to their
+//! service, and all other requests go to the listener's handler.
 
 mod calls;
 mod meter;
@@ -42,16 +43,19 @@ use crate::net::fast_path::{
 use crate::net::grpc_layer::{GrpcService, deadline_exceeded};
 use crate::net::shutdown::Shutdown;
 
-/// Most bytes that are read at a time. All connections of a thread share the buffer.
+/// Maximum number of bytes per read. All connections of a thread share one read buffer.
 const READ_BYTES: usize = 64 * 1024;
 
-/// Rounds of reading, running and writing before other tasks get the thread.
+/// Maximum number of rounds of reading, running calls and writing before the task yields to other
+/// tasks.
 const ROUNDS_MAX: usize = 8;
 
-/// While a client reads nothing and more bytes than this wait for it, its requests wait, too.
+/// While the socket accepts no output and more bytes than this are queued for the client, the
+/// connection stops reading requests.
 const QUEUED_MAX: usize = 16 * 1024 * 1024;
 
-/// How long a client that broke the protocol may take to read why its connection ends.
+/// How long a client that violated the protocol may take to read the GOAWAY frame that gives the
+/// reason.
 pub(super) const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 const TOO_MANY_REQUESTS: u16 = 429;
@@ -60,30 +64,32 @@ const TOO_MANY_REQUESTS: u16 = 429;
 const GRPC_HEAD: (&str, &str) = ("content-type", "application/grpc");
 const GRPC_OK: (&str, &str) = ("grpc-status", "0");
 
-/// Fields that nearly every response has.
+/// Header fields that nearly every response has.
 pub(super) const FREQUENT_FIELDS: &[(&str, &str)] = &[GRPC_HEAD, GRPC_OK];
 
 thread_local! {
-    /// Empty while a connection of the thread uses it.
+    /// The read buffer that the connections of this thread share. The cell is empty while a
+    /// connection uses the buffer.
     static READ_BUFFER: std::cell::Cell<Vec<u8>> = const { std::cell::Cell::new(Vec::new()) };
-    /// The same for a chunk of a response, on its way to the output.
+    /// The buffer in which the connections of this thread encode a response chunk. The cell is
+    /// empty while a connection uses the buffer.
     static CHUNK_BUFFER: std::cell::Cell<Vec<u8>> = const { std::cell::Cell::new(Vec::new()) };
 }
 
 /// The gRPC services; `None` until the member can serve clients.
 pub(crate) type GrpcSource = watch::Receiver<Option<GrpcService>>;
 
-/// What the server knows of the client.
+/// The identity and transport details of the client at the other end of a connection.
 #[derive(Clone)]
 pub(super) struct Client {
-    /// The common name in its certificate.
+    /// The common name in the client's certificate.
     pub(super) common_name: Option<ClientCommonName>,
     pub(super) is_tls: bool,
     pub(super) remote: Arc<Remote>,
 }
 
 impl Client {
-    /// Adds all this to the extensions of a request.
+    /// Adds the client's details to the extensions of a request.
     pub(super) fn describe(&self, extensions: &mut http::Extensions) {
         if let Some(name) = &self.common_name {
             extensions.insert(name.clone());
@@ -95,13 +101,13 @@ impl Client {
     }
 }
 
-/// What is kept for an open stream.
+/// The state that the connection stores for each open HTTP/2 stream.
 #[derive(Default)]
 enum Slot {
-    /// Nothing runs.
+    /// No call is running on the stream.
     #[default]
     Idle,
-    /// The message of a direct call is arriving.
+    /// The request message of a unary call on the fast path is still arriving.
     FastPath(Box<ArrivingCall>),
     Running {
         call: CallKey,
@@ -118,13 +124,14 @@ struct ArrivingCall {
 
 /// Why the connection has to close.
 enum End {
-    /// The client has closed it or is gone.
+    /// The client has closed the connection or is unreachable.
     Gone,
-    /// The client was told why, and has to read that.
+    /// The client has violated the protocol, and still has to read the GOAWAY frame with the
+    /// reason.
     ProtocolError,
 }
 
-/// A connection. The future ends with it.
+/// The server side of one HTTP/2 connection. This future completes when the connection ends.
 pub(super) struct Http2Server<S, H> {
     stream: S,
     client: Client,
@@ -133,14 +140,15 @@ pub(super) struct Http2Server<S, H> {
     grpc_source: Option<GrpcSource>,
     grpc: Option<GrpcService>,
     meter: Meter,
-    /// Count the unary calls and the streams of clients with an API version.
+    /// The most recently used request counter for unary calls and for streams, each with the client
+    /// API version that it counts.
     client_counters: [Option<(Option<Bytes>, IntCounter)>; 2],
     connection: kelson_http2::Connection<Slot>,
     calls: Calls<(u32, Work)>,
     woken: Vec<u32>,
     /// Received bytes of a frame that is not complete.
     rest: Vec<u8>,
-    /// Set once the member stops.
+    /// The shutdown state, which is set once the member begins to stop.
     shutdown: Option<Shutdown>,
     timer: Option<Pin<Box<Sleep>>>,
     is_blocked: bool,
@@ -186,20 +194,21 @@ where
         made
     }
 
-    /// Answers the open requests and accepts no others. The connection then ends.
+    /// Begins a graceful shutdown: the connection answers the open requests, accepts no new
+    /// requests, and then ends.
     pub(super) fn shut_down(&mut self, shutdown: Shutdown) {
         self.shutdown = Some(shutdown);
         self.connection.shut_down();
     }
 
-    /// Gives back the stream of a connection that has ended, if the client may still have to read
-    /// something, and whether that is why it broke the protocol.
+    /// Returns the socket of an ended connection if the client may still have data to read,
+    /// together with whether the client violated the protocol.
     pub(super) fn into_unread(self) -> Option<(S, bool)> {
         (!matches!(self.end, Some(End::Gone))).then_some((self.stream, self.end.is_some()))
     }
 
-    /// Whether requests wait because the client reads nothing. The socket then wakes this task once it
-    /// takes bytes again.
+    /// Returns whether the connection has stopped reading requests because the client does not read
+    /// its responses. The socket wakes this task when it becomes writable again.
     fn is_backed_up(&self) -> bool {
         self.is_blocked && self.connection.queued() > QUEUED_MAX
     }
@@ -269,7 +278,7 @@ where
         }
     }
 
-    /// Refuses a call that has not begun.
+    /// Refuses a request with `status` before its call has started.
     fn refuse(&mut self, stream: u32, head: &Head, status: Status) {
         let is_grpc =
             head.get("content-type").is_some_and(|it| it.starts_with(b"application/grpc"));
@@ -283,7 +292,8 @@ where
         self.connection.send_head(stream, 200, &fields(status.into_http::<()>().headers()), true);
     }
 
-    /// Whether the gRPC services can be called directly.
+    /// Returns whether the gRPC services are available for the fast path. Fetches the services the
+    /// first time that they are available.
     fn is_serving(&mut self) -> bool {
         if let (None, Some(source)) = (&self.grpc, &self.grpc_source) {
             self.grpc = source.borrow().clone();
@@ -362,7 +372,8 @@ where
         arriving.counted.received_bytes(bytes.len());
         let message = arriving.message.add(bytes, is_end, service.message_bytes_max());
         let memory = arriving.message.memory();
-        // The connection counts each call as if it had a short message.
+        // The connection already charges `CALL_BYTES` for each call, so only a longer message needs
+        // its own reservation.
         let held = match memory > CALL_BYTES {
             true => arriving.counted.call.reserve_request(memory),
             false => Ok(()),
@@ -424,7 +435,7 @@ where
         );
     }
 
-    /// Polls a call, and keeps what is left of it.
+    /// Polls a call, and stores its remaining work if the call has not finished.
     fn run(&mut self, call: CallKey, stream: u32, work: Work) {
         let waker = self.calls.waker(call);
         let mut context = Context::from_waker(&waker);
@@ -499,7 +510,8 @@ where
         Poll::Ready(Ok(()))
     }
 
-    /// Pings a silent client. Returns false if it is gone.
+    /// Sends a keepalive ping if the client has been idle. Returns false if the connection has
+    /// timed out and must close.
     fn check_silence(&mut self, context: &mut Context<'_>, now: Instant) -> bool {
         if let (Some(End::ProtocolError), Some(timer)) = (&self.end, &mut self.timer) {
             return timer.as_mut().poll(context).is_pending();
@@ -525,7 +537,7 @@ where
     }
 }
 
-/// The handler is only called, never pinned.
+/// The handler is only called and never pinned, so the server is `Unpin` for any handler type.
 impl<S: Unpin, H> Unpin for Http2Server<S, H> {}
 
 impl<S, H, F> Future for Http2Server<S, H>
@@ -559,7 +571,8 @@ where
                     false
                 }
             };
-            // A request that came before the member served needs its reservations, too.
+            // A request that arrived before the gRPC services were ready must also be charged to
+            // the memory budget.
             if this.connection.open_streams() > 0 {
                 this.is_serving();
             }
@@ -573,7 +586,7 @@ where
             if is_written && (this.end.is_some() || this.connection.is_finished()) {
                 return Poll::Ready(());
             }
-            // Only a read that has found nothing makes the socket report the next bytes.
+            // The socket wakes this task for new input only after a read has returned `Pending`.
             let must_read = has_read || was_backed_up && !this.is_backed_up();
             if !must_read && !has_run && this.calls.sleep(context.waker()) {
                 return Poll::Pending;

@@ -1,6 +1,7 @@
-//! Drives a connection through a socket that takes random amounts, for a client with random windows,
-//! pauses, resets and backlogs. The clock stands still until every task sleeps, so the test knows when
-//! the connection does. `KELSON_SEEDS` sets the number of seeds.
+//! Tests a connection over a socket that transfers random amounts, with a client that uses random
+//! flow control windows, pauses, resets and backlogs. The paused clock advances only when every
+//! task is idle, so the test can detect when the connection is idle. `KELSON_SEEDS` sets the number
+//! of seeds.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::task::Waker;
@@ -30,7 +31,8 @@ const PATHS: [&str; 3] = ["/etcdserverpb.KV/Range", "/etcdserverpb.Watch/Watch",
 struct Wire {
     to_server: VecDeque<u8>,
     to_client: Vec<u8>,
-    /// Bytes that the socket still takes, and the most in one read or write.
+    /// `room` is the number of bytes that the socket still accepts, and `step` is the maximum size
+    /// of one read or write.
     room: usize,
     step: usize,
     reader: Option<Waker>,
@@ -83,7 +85,8 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// Answers each call with as many bytes as its header `size` says; an odd size after a wait.
+/// A service that answers each call with the number of bytes in its `size` header. If the size is
+/// odd, the service sleeps first.
 struct Sizes;
 
 fn size_in(value: Option<&[u8]>) -> usize {
@@ -118,7 +121,7 @@ impl FastPathService for Sizes {
     }
 }
 
-/// A stream with this many bytes left.
+/// A response stream that still has this many bytes to send.
 struct Events(usize);
 
 impl ReplyStream for Events {
@@ -143,14 +146,15 @@ async fn page(request: Request<Body>) -> HttpResponse {
 #[derive(Default)]
 struct TestClient {
     socket: Socket,
-    /// Bytes that each open call has still to get.
+    /// The number of response bytes that each open call has yet to receive, by stream id.
     missing: BTreeMap<u32, usize>,
-    /// Received bytes by which the windows have not grown yet; stream 0 is the connection.
+    /// Received bytes for which the client has not yet sent a WINDOW_UPDATE, by stream id. Stream 0
+    /// is the connection.
     owed: BTreeMap<u32, u32>,
     streams: u32,
-    /// The `grpc-timeout` of its calls.
+    /// The `grpc-timeout` header that the client sends with each call.
     timeout: Option<&'static str>,
-    /// The codes with which those calls were reset.
+    /// The HTTP/2 error codes with which the server reset calls that had a timeout.
     resets: Vec<u8>,
 }
 
@@ -184,7 +188,8 @@ impl TestClient {
         });
     }
 
-    /// Handles what has arrived, and lets the socket take `room` bytes. Returns whether anything had.
+    /// Processes the frames that have arrived, and lets the socket accept `room` more bytes.
+    /// Returns whether any frame had arrived.
     fn read(&mut self, room: usize) -> bool {
         let wire = &mut *self.socket.0.lock();
         let mut rest = &wire.to_client[..];
@@ -218,7 +223,7 @@ impl TestClient {
         used > 0
     }
 
-    /// Opens the windows that `wants` selects again.
+    /// Sends a WINDOW_UPDATE for each flow control window for which `wants` returns true.
     fn grant(&mut self, mut wants: impl FnMut() -> bool) {
         let granted: Vec<_> = self.owed.extract_if(.., |_, _| wants()).collect();
         for (stream, len) in granted.into_iter().filter(|(_, len)| *len > 0) {
@@ -302,7 +307,8 @@ async fn drive(seed: u64) {
             _ => client.wait_until_all_sleep(seed).await,
         }
     }
-    // From here on, the client only answers what it gets, so nothing else wakes the connection.
+    // From here on, the client only reacts to the frames that it receives, so nothing else wakes
+    // the connection.
     client.read(usize::MAX);
     while !client.missing.is_empty() {
         client.grant(|| true);
@@ -322,7 +328,8 @@ async fn every_call_ends_and_no_connection_sleeps_with_work_to_do() {
     }
 }
 
-/// The client takes all that it gets, so the deadline finds nothing queued.
+/// The client reads everything that the server sends, so no output is queued when the deadline
+/// expires.
 #[tokio::test(start_paused = true)]
 async fn trailers_cut_no_message_at_its_deadline() {
     let mut client = TestClient { timeout: Some("1S"), ..Default::default() };

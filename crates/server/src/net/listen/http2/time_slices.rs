@@ -1,5 +1,5 @@
-//! The time slices in which one connection sends its large responses. Between two slices, its small calls and
-//! all other tasks go on.
+//! Divides the sending of a connection's large responses into time slices. Between two slices, the
+//! connection's small calls and all other tasks can run.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -13,18 +13,20 @@ use crate::clients::throttle::Throttle;
 
 #[derive(Default)]
 pub(super) struct TimeSlices {
-    /// Bytes and time of this slice.
+    /// The bytes sent and the time spent in the current slice.
     bytes: usize,
     time: Duration,
     is_running: bool,
     /// The calls that wait for the next slice.
     waiting: Vec<Waker>,
-    /// A task of its own, so that the pause lasts although something else wakes the connection.
+    /// The pause between two slices. The pause is a separate task, so that it continues even if
+    /// something else wakes the connection.
     pause: Option<JoinHandle<()>>,
 }
 
 impl TimeSlices {
-    /// Whether a large response may send a chunk. If not, its task is woken in the next slice.
+    /// Returns whether a large response may send a chunk. If it may not, `task` is woken in the
+    /// next slice.
     pub(super) fn allow_chunk(&mut self, task: &Waker) -> bool {
         if self.bytes >= LARGE {
             self.waiting.push(task.clone());
@@ -35,20 +37,22 @@ impl TimeSlices {
         true
     }
 
-    /// Ends a pause that is over, or arranges for the connection to be woken then.
+    /// Starts the next slice if the pause is over. Otherwise, arranges for the connection to be
+    /// woken when the pause ends.
     pub(super) fn poll_pause(&mut self, context: &mut Context<'_>) {
         if self.pause.as_mut().is_some_and(|pause| Pin::new(pause).poll(context).is_ready()) {
             self.bytes = 0;
             self.time = Duration::ZERO;
             self.pause = None;
-            // The first one has had the last slice.
+            // The first waiting call had the previous slice, so it moves to the end of the queue.
             let first = self.waiting.len().min(1);
             self.waiting.rotate_left(first);
             std::mem::take(&mut self.waiting).into_iter().for_each(Waker::wake);
         }
     }
 
-    /// Notes that the chunks since `start` are written, and begins a pause if the slice is over.
+    /// Records that the chunks since `start` are written, and begins a pause if the slice is used
+    /// up.
     pub(super) fn note_written(&mut self, start: Instant, throttle: Option<&Throttle>) {
         if !std::mem::take(&mut self.is_running) {
             return;
@@ -66,8 +70,9 @@ impl TimeSlices {
     }
 }
 
-/// A timer fires on the worker that watches all sockets, and tokio lets the others sleep on. Nobody would
-/// then see a small call until the slice is over. A task that wakes itself makes tokio wake another worker.
+/// Sleeps until `end`, and then makes tokio wake another worker. A timer fires on the worker that
+/// polls all sockets, and tokio leaves the other workers asleep. No worker would then notice a
+/// small call until the slice is over. A task that wakes itself makes tokio wake another worker.
 async fn pause_until(end: Instant) {
     tokio::time::sleep_until(end.into()).await;
     let mut has_yielded = false;
@@ -90,7 +95,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether a byte is read that arrives while a slice keeps its worker.
+    /// Returns whether a byte is read from a socket while a time slice occupies one worker thread.
     async fn is_read_during_a_slice() -> bool {
         let (mut client, server) = UnixStream::pair().expect("two sockets");
         server.set_nonblocking(true).expect("a socket");
@@ -107,7 +112,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn another_worker_watches_the_sockets_during_a_slice() {
-        // Tokio does not promise it: the other worker goes to sleep if it comes at a bad moment.
+        // The test tries twice, because tokio gives no guarantee: with unlucky timing, the other
+        // worker goes back to sleep.
         assert!(is_read_during_a_slice().await || is_read_during_a_slice().await);
     }
 }

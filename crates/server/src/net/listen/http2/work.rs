@@ -1,4 +1,4 @@
-//! What is left to do for a call, and how its response is sent.
+//! The states of a running call, and the code that sends its response.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -34,7 +34,7 @@ const fn field(field: (&'static str, &'static str)) -> (&'static [u8], &'static 
     (field.0.as_bytes(), field.1.as_bytes())
 }
 
-/// What is left of a running call.
+/// The remaining work of a running call.
 pub(super) enum Work {
     FastPath(AwaitedReply),
     Open(OpeningStream),
@@ -44,35 +44,35 @@ pub(super) enum Work {
     Body(Box<SentBody>),
 }
 
-/// A direct unary call whose service has not answered yet.
+/// A unary call on the fast path whose service has not answered yet.
 pub(super) struct AwaitedReply {
     pub(super) reply: FastPathFuture,
     pub(super) counted: CountedCall,
     pub(super) deadline: Option<Deadline>,
 }
 
-/// A direct streaming call that its service has not accepted yet.
+/// A streaming call on the fast path that its service has not accepted yet.
 pub(super) struct OpeningStream {
     pub(super) opening: OpenFuture,
     pub(super) counted: CountedCall,
     pub(super) deadline: Option<Deadline>,
 }
 
-/// A direct streaming call whose head is sent.
+/// A streaming call on the fast path whose response headers have been sent.
 pub(super) struct SentStream {
     replies: Box<dyn ReplyStream>,
     counted: CountedCall,
     deadline: Option<Deadline>,
 }
 
-/// A call that takes the way through all layers, and has no head yet.
+/// A request that the listener's handler serves, and whose response headers are not ready yet.
 pub(super) struct AwaitedResponse {
     pub(super) response: BoxFuture<'static, HttpResponse>,
     pub(super) is_head: bool,
     pub(super) deadline: Option<Deadline>,
 }
 
-/// A long reply of a direct call.
+/// A long response to a unary call on the fast path, which is being sent in chunks.
 pub(super) struct SentChunks {
     chunks: Box<ChunkEncoder>,
     is_large: bool,
@@ -80,20 +80,22 @@ pub(super) struct SentChunks {
     deadline: Option<Deadline>,
 }
 
-/// The response of a call that takes the way through all layers.
+/// The body of a response from the listener's handler, which is being sent.
 pub(super) struct SentBody {
     body: Body,
     call: Option<Arc<Call>>,
-    /// What is left of its last frame.
+    /// The part of the body's current frame that has not been sent yet.
     rest: Bytes,
-    /// Counts that frame, if the service has not counted the response.
+    /// The memory reservation for the current frame, unless the service has already reserved memory
+    /// for the response.
     reservation: Option<Reservation>,
     is_large: bool,
-    /// The body ends by itself at the deadline, but only if it is asked for more.
+    /// The deadline of the call. The body enforces the deadline itself, but only while it is being
+    /// polled.
     deadline: Option<Deadline>,
 }
 
-/// When a call ends without an answer. The timer starts only if the call has to wait.
+/// The time at which an unanswered call is ended. The timer starts only if the call has to wait.
 pub(super) enum Deadline {
     Passed,
     At(Instant),
@@ -111,11 +113,11 @@ impl Deadline {
     }
 }
 
-/// What a call writes to.
+/// The HTTP/2 stream to which a call writes its response, with the connection's shared state.
 struct Output<'a> {
     connection: &'a mut Connection<Slot>,
     stream: u32,
-    /// A buffer that all calls share.
+    /// A scratch buffer for encoded messages, which all calls share.
     messages: &'a mut Vec<u8>,
     meter: &'a mut Meter,
 }
@@ -126,17 +128,17 @@ impl Output<'_> {
     }
 }
 
-/// What one state of a call leads to.
+/// The result of polling one state of a call.
 enum Step {
-    /// The call goes on at once.
+    /// The call continues immediately in this state.
     Next(Work),
-    /// The call goes on when it is woken.
+    /// The call continues in this state when it is woken.
     Wait(Work),
     Done,
 }
 
 impl Work {
-    /// Continues a call. Returns what is left of it.
+    /// Continues a call. Returns its remaining work, or `None` if the call has finished.
     pub(super) fn poll(
         mut self,
         connection: &mut Connection<Slot>,
@@ -355,8 +357,9 @@ fn has_passed(deadline: &mut Option<Deadline>, context: &mut Context<'_>) -> boo
     }
 }
 
-/// Ends a response of which the client lacks a part of a message. Trailers would wait behind what it does
-/// not take, and Go's client reports `unexpected EOF` in place of their status.
+/// Ends a response whose current message the client has only partly received. The stream is reset
+/// if a reset code matches `status`: trailers would be queued behind data that the client does not
+/// read, and Go's client reports `unexpected EOF` instead of the status in the trailers.
 fn abort_response(
     connection: &mut Connection<Slot>,
     stream: u32,
@@ -370,8 +373,9 @@ fn abort_response(
     connection.reset(stream, code);
 }
 
-/// gRPC's clients translate these back. They repeat a refused call, and only reads fail half way. A read
-/// whose revision is gone then gets new data, or its error as a whole response.
+/// Returns the HTTP/2 reset code that gRPC clients translate into a suitable status. Clients retry
+/// a call that was reset as refused, which is safe because only reads fail midway. If the revision
+/// of a read was compacted, the retry returns either newer data or a complete error response.
 fn reset_code(status: &Status) -> Option<ErrorCode> {
     match status.code() {
         Code::DeadlineExceeded => Some(ErrorCode::Cancel),
@@ -381,7 +385,8 @@ fn reset_code(status: &Status) -> Option<ErrorCode> {
     }
 }
 
-/// Sends the answer of a direct call. Returns what is left to do for a long one.
+/// Sends the response to a unary call on the fast path. Returns the remaining work if the response
+/// is too long to send at once.
 fn answer(
     connection: &mut Connection<Slot>,
     stream: u32,
@@ -425,7 +430,7 @@ pub(super) fn send_error(
     connection.send_head(stream, 200, &fields(response.headers()), true);
 }
 
-/// Ends a response that has begun.
+/// Sends the trailers that end a response whose headers were already sent.
 fn end_stream(
     connection: &mut Connection<Slot>,
     stream: u32,
@@ -442,7 +447,7 @@ fn end_stream(
     connection.send_end(stream, &fields(response.headers()));
 }
 
-/// Sends the head of a response. Returns its body, if it has one.
+/// Sends the headers of a response. Returns the body if there is one to send.
 fn send_head(
     connection: &mut Connection<Slot>,
     stream: u32,
@@ -468,7 +473,8 @@ fn send_head(
     (!is_end).then_some(body)
 }
 
-/// The next bytes of a body. At its end, it ends the stream instead.
+/// Returns the next bytes of a body. At the end of the body, this function ends the HTTP/2 stream
+/// and returns `None`.
 fn next_data(
     connection: &mut Connection<Slot>,
     stream: u32,
