@@ -1,7 +1,7 @@
-//! Checks that every call must pass before its service handles it: a learner answers only a few
-//! requests, the client's API version must be text, and a client that requires a leader gets an
-//! error if there is none. An admitted call comes with its caller, whose permissions the service
-//! must check. `validate` checks the requests themselves.
+//! The checks that every call must pass before its service handles it: a learner answers only a few
+//! requests, the client's API version must be valid UTF-8, and a client that requires a leader gets
+//! an error if there is none. Admitting a call returns its [`Caller`], whose permissions the
+//! service must check. `validate` checks the request messages themselves.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::clients::budget::Use;
 use crate::clients::call::Call;
 use crate::net::listen::ClientCommonName;
 
-/// After this many election timeouts without a leader, a stream that requires one ends.
+/// A stream that requires a leader ends after this many election timeouts without a leader.
 const MISSES_MAX: u32 = 3;
 
 /// Admits calls to this member.
@@ -66,12 +66,14 @@ impl Admission {
         Ok((caller, request.into_inner()))
     }
 
-    /// Admits a stream. Returns its caller, and a watch that tells when a required leader is lost.
+    /// Admits a stream. Returns its caller, and a [`LeaderWatch`] that reports when a required
+    /// leader is lost.
     ///
-    /// A stream that requires a leader waits for one as long as an open stream may be without one.
-    /// etcd refuses it at once, which ends watches permanently when leadership moves. If a member
-    /// stops, its clients reconnect to another one that may not know the new leader yet, and a
-    /// missing leader is the only failure of a watch after which they do not try again.
+    /// If a new stream requires a leader and there is none, this method waits for as long as an
+    /// open stream may go without a leader. etcd refuses such a stream immediately, which ends
+    /// watches permanently when leadership moves. When a member stops, its clients reconnect to
+    /// another member that may not know the new leader yet, and a missing leader is the only watch
+    /// failure after which clients do not retry.
     ///
     /// # Errors
     /// As [`Admission::admit_unary`], and `Stopped` if the server stops while the stream waits.
@@ -126,7 +128,7 @@ impl Admission {
         }
     }
 
-    /// Checks what does not depend on a leader.
+    /// Runs the admission checks that do not depend on a leader.
     fn check_call(&self, info: &CallInfo, learner_serves: bool) -> Result<(), Error> {
         if self.app.node.is_learner() && !learner_serves {
             return Err(Error::NotSupportedForLearner);
@@ -135,10 +137,10 @@ impl Admission {
     }
 }
 
-/// What the headers and the connection of a call say about it.
+/// The details of a call that come from its headers and its connection.
 pub(super) struct CallInfo {
     is_version_text: bool,
-    /// Whether the client wants an error if there is no leader.
+    /// Whether the client has requested an error if there is no leader.
     requires_leader: bool,
     credentials: Credentials,
     pub(super) call: Arc<Call>,
@@ -151,7 +153,7 @@ impl CallInfo {
         Self::read(|name| metadata.get(name).map(|value| value.as_bytes()), common_name, call)
     }
 
-    /// Takes the header with a given name from `header`.
+    /// Builds the details of a call. `header` looks up a request header by name.
     pub(super) fn read<'a>(
         header: impl Fn(&str) -> Option<&'a [u8]>,
         common_name: Option<&str>,
@@ -167,13 +169,14 @@ impl CallInfo {
     }
 }
 
-/// Tells an open stream when it must end: its member has been without a leader for too long, or the
-/// server stops.
+/// Detects when an open stream must end, because the member has been without a leader for too long
+/// or the server is stopping.
 #[derive(Clone)]
 pub(crate) struct LeaderWatch {
     admission: Admission,
     required: bool,
-    /// Renewals need only a leader that this member hears.
+    /// Whether the stream needs a leader in the member's status, which a stalled disk delays. Lease
+    /// renewals need only a leader from which this member receives messages.
     needs_disk: bool,
     misses: u32,
 }
@@ -184,11 +187,12 @@ impl LeaderWatch {
         node.status().leader.is_some() || !self.needs_disk && node.heard_leader().is_some()
     }
 
-    /// Returns after three election timeouts in a row without a leader, if the client requires one.
-    /// Otherwise it never returns.
+    /// Returns after three consecutive election timeouts without a leader, if the client requires a
+    /// leader. Otherwise this method never returns.
     ///
     /// # Cancel safety
-    /// Dropping the future keeps the count of misses, and the next call continues it.
+    /// Dropping the future keeps the count of timeouts without a leader, and the next call
+    /// continues that count.
     pub(crate) async fn lost(&mut self) {
         if !self.required {
             return std::future::pending().await;
@@ -199,8 +203,8 @@ impl LeaderWatch {
         }
     }
 
-    /// Waits until the stream must end and returns the reason: as [`LeaderWatch::lost`], or
-    /// `Stopped` when the server stops.
+    /// Waits until the stream must end, and returns the reason: `NoLeader` when
+    /// [`LeaderWatch::lost`] returns, or `Stopped` when the server stops.
     ///
     /// # Cancel safety
     /// As [`LeaderWatch::lost`].

@@ -42,7 +42,7 @@ impl AuthService {
         Ok(self.app.header(revision))
     }
 
-    /// A valid token for a user whose password was correct at auth revision `revision`.
+    /// Issues a token for a user whose password was correct at auth revision `revision`.
     async fn log_in(&self, user: &str, revision: u64) -> Result<String, Error> {
         let login = match self.app.authenticator.issue(user, revision)? {
             NewToken::Signed(token) => return Ok(token),
@@ -62,7 +62,7 @@ impl AuthService {
         Ok(self.app.header(self.app.reader.revision()))
     }
 
-    /// Checks a password. Returns the hash that it fits.
+    /// Checks a user's password. Returns the stored hash that the password matches.
     async fn check_password(&self, name: &str, password: &Bytes) -> Result<Bytes, Status> {
         if !self.app.reader.is_auth_enabled() {
             return Err(Error::AuthNotEnabled.into());
@@ -79,7 +79,8 @@ impl AuthService {
     }
 }
 
-/// What etcd logs for a change, and the sentence of its event.
+/// Returns the message that etcd logs for an auth change, and the sentence for the corresponding
+/// event.
 fn event_of(op: &Op) -> Option<(&'static str, String)> {
     let user = |name: &str, what: &str| format!("The user {} {what}", cut(name));
     let role = |name: &str, what: &str| format!("The role {} {what}", cut(name));
@@ -111,12 +112,13 @@ fn event_of(op: &Op) -> Option<(&'static str, String)> {
     })
 }
 
-/// A name may be as long as a request.
+/// Truncates a user or role name for an event, because a name may be as long as a whole request.
 fn cut(name: &str) -> String {
     name.chars().take(128).collect()
 }
 
-/// A name is a key of etcd's database, also in each snapshot and export.
+/// Checks the length of a user or role name. The name becomes a key in etcd's database format,
+/// which snapshots and exports also use.
 fn check_name(name: &str) -> Result<(), Error> {
     /// Source: bbolt's `MaxKeySize`.
     const NAME_BYTES_MAX: usize = 32_768;
@@ -148,7 +150,7 @@ impl Auth for AuthService {
         request: Request<AuthStatusRequest>,
     ) -> Result<Response<AuthStatusResponse>, Status> {
         let (caller, _) = self.admission.admit(request)?;
-        // Every client may ask, but a token must be valid if there is one.
+        // Any client may call AuthStatus, but if the request has a token, the token must be valid.
         let _auth_info = caller.auth_info().await?;
         let header = self.catch_up().await?;
         let enabled = self.app.reader.is_auth_enabled();
@@ -168,7 +170,8 @@ impl Auth for AuthService {
         let token = loop {
             let hash = self.check_password(&name, &password).await?;
             let token = self.log_in(&name, self.app.reader.auth_revision()).await?;
-            // The password may have changed meanwhile. Other changes must not repeat the slow check.
+            // The check is repeated if the password has changed in the meantime. Other auth changes
+            // must not repeat the slow password check.
             if self.app.reader.user(&name).is_ok_and(|user| user.password == hash) {
                 break token;
             }

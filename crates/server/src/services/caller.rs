@@ -1,4 +1,5 @@
-//! The caller of a request, and the checks of its permissions. `commands` sends its writes to Raft.
+//! The caller of a request, and the checks of its permissions. `commands` proposes the caller's
+//! writes to Raft.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,7 +14,7 @@ use crate::app::App;
 use crate::auth::authenticator::Credentials;
 use crate::clients::call::Call;
 
-/// The caller of one request. A service must check it before it answers.
+/// The caller of one request. A service must check the caller's permissions before it answers.
 #[must_use = "check the caller, or ignore it explicitly"]
 pub(crate) struct Caller {
     pub(super) app: Arc<App>,
@@ -33,11 +34,12 @@ impl Caller {
         self.call.connection_budget.flow()
     }
 
-    /// The user, or `None` if the request names none. For a simple token this restarts its
-    /// lifetime.
+    /// Returns the authenticated user, or `None` if the request has no credentials. Using a simple
+    /// token restarts the token's lifetime.
     ///
     /// # Errors
-    /// `InvalidAuthToken`, and those of a read barrier if this member does not know the token yet.
+    /// `InvalidAuthToken`, and the errors of a read barrier if this member does not know the token
+    /// yet.
     async fn identify(&self) -> Result<Option<AuthInfo>, Error> {
         let reader = &self.app.reader;
         if let Some(token) = self.token.as_ref().filter(|_| reader.is_auth_enabled()) {
@@ -54,16 +56,17 @@ impl Caller {
         Ok(self.name.as_ref().map(auth_info))
     }
 
-    /// Whether the request names a user in a valid way.
+    /// Returns whether the request has valid credentials for a user.
     pub(super) async fn has_login(&self) -> bool {
         matches!(self.identify().await, Ok(Some(_)))
     }
 
-    /// The user for a command or for a permission check of the store. Empty if the request names
-    /// none.
+    /// Returns the user for a command or for a permission check in the store. The user is empty if
+    /// the request has no credentials.
     ///
     /// # Errors
-    /// `InvalidAuthToken`, and those of a read barrier. The methods below return them, too.
+    /// `InvalidAuthToken`, and the errors of a read barrier. The permission checks of [`Caller`]
+    /// can return these errors too.
     pub(crate) async fn auth_info(&self) -> Result<AuthInfo, Error> {
         Ok(self.identify().await?.unwrap_or_default())
     }
@@ -118,14 +121,16 @@ impl Caller {
     }
 }
 
-/// A read that was allowed. The permission holds as long as users and roles do not change.
+/// The permission for one read. The permission is valid as long as users and roles do not change.
 pub(crate) struct ReadPermit {
-    /// The store and its revision of users and roles. `None` if the request names no user.
+    /// The store, and its auth revision at the time of the check. `None` if the request names no
+    /// user.
     granted: Option<(Reader, u64)>,
 }
 
 impl ReadPermit {
-    /// Checks the permission again once the answer is ready: it may have changed during the read.
+    /// Checks that the permission is still valid once the response is ready, because users or roles
+    /// may have changed during the read.
     ///
     /// # Errors
     /// `AuthOldRevision`.

@@ -1,13 +1,14 @@
-//! One call of Lock or Campaign: it enters a key, waits until that is the oldest, and withdraws it if the
-//! client gives up.
+//! Runs one call of Lock or Campaign. The call creates a key, waits until that key is the oldest
+//! under the name, and withdraws (deletes) the key if the client cancels.
 //!
-//! A client that tries again has the same lease and so the same key, perhaps through another member,
-//! while its earlier call is still being withdrawn. Two rules keep that from deleting the key of a winner:
+//! A client that retries uses the same lease and therefore the same key, perhaps through another
+//! member, while its earlier call is still being withdrawn. Two rules prevent that withdrawal from
+//! deleting the key of a winner:
 //!
-//! - A call withdraws the key only as long as the last write of it is the call's own, and only if the key
-//!   was not the oldest at that write.
-//! - A call wins only after a write of the key that nobody will withdraw: its own, or one that found the
-//!   key the oldest.
+//! - A call withdraws the key only if the call itself made the last write to the key, and only if
+//!   the key was not the oldest at that write.
+//! - A call wins only after a write to the key that no call will withdraw: either its own write, or
+//!   a write at which the key was already the oldest.
 
 use std::time::Duration;
 
@@ -29,27 +30,28 @@ use tonic::Status;
 
 use super::concurrency::{self, CandidateLease, InternalClient, created_at, first_of, oldest, op};
 
-/// Longest time to remove a contender whose client is gone. If that fails, it is removed when its
-/// lease ends.
+/// Timeout for withdrawing the key of a candidate whose client has canceled. If the withdrawal
+/// fails, the key is deleted when its lease ends.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// A contender whose key is the oldest.
+/// A candidate whose key is the oldest, and which therefore holds the lock or leads the election.
 pub(super) struct Winner {
     pub(super) key: Bytes,
     /// Create revision of the key.
     pub(super) revision: i64,
-    /// Header of the response with which it entered.
+    /// The header of the response to the transaction that created or found the key.
     pub(super) entered: Option<ResponseHeader>,
-    /// Header of the response that showed its key as the oldest.
+    /// The header of the response that showed that the key is the oldest.
     pub(super) won: Option<ResponseHeader>,
 }
 
-/// Waits until the key of the lease is the oldest under the name. If the lease has already entered, it keeps
-/// its place, and without `value` also its value. `None` if the key is gone: the lease has ended, or a
-/// client has deleted it.
+/// Waits until the key of `lease` is the oldest key under `name`. If the lease already has a key,
+/// that key keeps its place in the queue, and also keeps its value if `value` is `None`. Returns
+/// `None` if the key is deleted first, because the lease has ended or a client has deleted the key.
 ///
 /// # Cancel safety
-/// Dropping the future withdraws the key, so that those behind it need not wait for its lease to end.
+/// Dropping the future withdraws the key, so that later candidates need not wait for the lease to
+/// end.
 pub(super) async fn acquire(
     client: InternalClient,
     name: &[u8],
@@ -87,7 +89,8 @@ struct Candidate {
     has_won: bool,
 }
 
-/// A write of the key. A withdrawal needs its answer, also if the call is canceled before that comes.
+/// A transaction that writes the candidate's key. The future is shared because a withdrawal needs
+/// the response, even if the call is canceled before the response arrives.
 type Write = Shared<BoxFuture<'static, Result<TxnResponse, Status>>>;
 
 fn revision_of(answer: &TxnResponse) -> i64 {
@@ -131,7 +134,8 @@ impl Candidate {
         Ok(if self.is_withdrawn(written).await? { Attempt::Withdrawn } else { Attempt::Expired })
     }
 
-    /// Writes the key if it has this create revision, and otherwise reads it. Then reads the oldest key.
+    /// Runs a transaction that writes the candidate's key if its create revision is `revision`, and
+    /// otherwise reads that key. In both cases, the transaction then reads the oldest key.
     async fn write(&mut self, revision: i64, value: Option<Bytes>) -> Result<TxnResponse, Status> {
         let put = PutRequest {
             key: self.key.clone(),
@@ -152,14 +156,15 @@ impl Candidate {
         self.last_write.insert(write).clone().await
     }
 
-    /// False if that cannot be read, as after a compaction.
+    /// Returns whether the candidate's key was the oldest at `revision`. Returns false if the read
+    /// fails, for example after a compaction.
     async fn was_oldest_at(&self, revision: i64) -> bool {
         let read = self.client.oldest(&self.prefix, revision).await;
         matches!(read, Ok((_, Some(oldest))) if oldest.key == self.key)
     }
 
-    /// Returns the key with this create revision once it is the oldest, and the header of the response that
-    /// showed it. `None` if it is gone.
+    /// Waits until the candidate's key, whose create revision is `revision`, is the oldest. Returns
+    /// the key and the header of the response that showed this, or `None` if the key was deleted.
     async fn wait_until_oldest(
         &self,
         revision: i64,
@@ -187,7 +192,8 @@ impl Candidate {
         }
     }
 
-    /// Returns when the key `ahead` or its own may have been deleted since the revision `from`.
+    /// Waits until the key `ahead` or the candidate's own key may have been deleted at or after
+    /// revision `from`.
     async fn wait_until_deleted(&self, ahead: Bytes, from: i64) -> Result<(), Status> {
         let create = |key: Bytes| WatchCreateRequest {
             key,
@@ -201,8 +207,9 @@ impl Candidate {
         Ok(())
     }
 
-    /// Whether the key, which is gone, was written by another call after `written` and deleted while it
-    /// still waited. An earlier call of the client does that if it arrives late.
+    /// Returns whether the candidate's deleted key was withdrawn by another call: that call wrote
+    /// the key after revision `written`, and the key was deleted before it became the oldest. This
+    /// happens if an earlier call of the same client arrives late.
     async fn is_withdrawn(&self, written: i64) -> Result<bool, Status> {
         let key = self.key.clone();
         let create = WatchCreateRequest { key, start_revision: written + 1, ..Default::default() };
@@ -257,7 +264,7 @@ async fn withdraw(
     last_write: Option<Write>,
 ) -> Result<(), Status> {
     if lease.is_granted {
-        // This also deletes the key.
+        // Revoking the lease also deletes the key.
         return client.revoke(lease.id).await;
     }
     let Some(last_write) = last_write else { return Ok(()) };

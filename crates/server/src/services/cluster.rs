@@ -24,9 +24,9 @@ use crate::app::App;
 use crate::peers::probe;
 use crate::peers::probes::Probes;
 
-/// How long a member must have been connected to count for a change. Source: etcd's
-/// `HealthInterval`. A probe may notice a connection later than etcd, which knows of it at once, so
-/// that delay is subtracted.
+/// How long a member must have been connected to count as healthy for a membership change. Source:
+/// etcd's `HealthInterval`. etcd notices a connection immediately, whereas a probe may notice it
+/// later, so the probe's delay is subtracted.
 const STEADY: Duration = Duration::from_secs(5).saturating_sub(probe::RETRY);
 
 /// Lists and changes members.
@@ -41,14 +41,15 @@ impl ClusterService {
         Self { app: app.clone(), probes, admission: Admission::new(app) }
     }
 
-    /// The members, with their connections to this one.
+    /// Returns the members, each with the state of its connection to this member.
     fn cluster_view(&self) -> ClusterView {
         let own = self.app.node.status().member_id;
         let now = Instant::now();
         let active_since = |id| self.probes.active_since(id);
         let connection = |member: &Member| match active_since(member.id) {
             _ if member.id == own => ConnectionState::Steady,
-            // A running member may not have been reached yet. One that never ran is certainly down.
+            // A started member may be running even though no probe has reached it yet. A member
+            // that never started is certainly down.
             None if is_started(member) && self.probes.is_unknown(member.id, now) => {
                 ConnectionState::Fresh
             }
@@ -61,7 +62,8 @@ impl ClusterService {
         ClusterView { own, members, connections, is_strict: self.app.limits.strict_reconfig_check }
     }
 
-    /// Removes a member whose data are damaged, and adds a new one with its URLs. Returns the new id.
+    /// Removes a member whose data are damaged, and adds a new member with the same peer URLs.
+    /// Returns the new member's id.
     pub(crate) async fn replace(&self, request: ReplaceRequest) -> Result<u64, Status> {
         let ReplaceRequest { cluster_id, old_id, peer_urls, is_learner } = request;
         if !self.app.limits.auto_heal {
@@ -70,9 +72,11 @@ impl ClusterService {
         if cluster_id != self.app.node.status().cluster_id {
             return Err(Status::permission_denied("it belongs to another cluster"));
         }
-        // A majority without the damaged member answers, so it has all acknowledged writes.
+        // The read barrier proves that a majority without the damaged member is available, and that
+        // majority has all acknowledged writes.
         self.app.node.read_barrier().await?;
-        // Nobody watches this change, so the checks hold whatever the flag says.
+        // No operator supervises this change, so the strict checks apply regardless of
+        // `--strict-reconfig-check`.
         let strict_view = || ClusterView { is_strict: true, ..self.cluster_view() };
         if old_id != 0 {
             let view = strict_view();
@@ -90,7 +94,7 @@ impl ClusterService {
         Ok(change_members(&self.app, None, MemberChange::Add { peer_urls, is_learner }).await?)
     }
 
-    /// The members after a change, by ascending id.
+    /// Returns the current members, sorted by id.
     fn members(&self) -> Vec<Member> {
         let mut members = self.app.reader.members();
         members.sort_unstable_by_key(|member| member.id);
@@ -98,20 +102,20 @@ impl ClusterService {
     }
 }
 
-/// The state of a member's connection to this one.
+/// The state of the connection between a member and this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConnectionState {
     Down,
-    /// Connected for less than [`STEADY`], or not known yet.
+    /// The member has been connected for less than [`STEADY`], or its state is not known yet.
     Fresh,
     Steady,
 }
 
-/// The input of the checks.
+/// The state of the cluster against which a membership change is checked.
 struct ClusterView {
     own: u64,
     members: Vec<Member>,
-    /// One per member.
+    /// The connection state of each entry of `members`, in the same order.
     connections: Vec<ConnectionState>,
     is_strict: bool,
 }
@@ -150,12 +154,13 @@ impl ClusterView {
             let voters = self.voters().count();
             let started = self.started_voters();
             let is_covered = request.is_learner || started >= quorum(voters + 1);
-            // The second member of a cluster is always allowed, because the cluster could not grow
-            // otherwise.
+            // Adding the second member of a cluster is always allowed, because the cluster could
+            // not grow otherwise.
             if !(is_covered || started == 1 && voters == 1) {
                 return Err(Error::NotEnoughStartedMembers);
             }
-            // As in etcd, this applies to learners too, because they are meant to be promoted.
+            // As in etcd, the health check also applies when a learner is added, because learners
+            // are meant to be promoted.
             if voters > 1 && self.steady_voters() < quorum(voters + 1) {
                 return Err(Error::UnhealthyCluster);
             }
@@ -179,7 +184,8 @@ impl ClusterView {
         if started < quorum(voters - 1) {
             return Err(Error::NotEnoughStartedMembers);
         }
-        // A member that is down takes no part in the quorum, so its removal costs nothing.
+        // A member that is down does not contribute to the quorum, so removing it cannot cost the
+        // quorum.
         if id != self.own && connection == ConnectionState::Down {
             return Ok(());
         }
@@ -212,8 +218,9 @@ impl ClusterView {
     }
 }
 
-/// The label of a failed promotion in `etcd_server_learner_promote_failures`. etcd counts its inner
-/// errors there, and clients get other texts for some of them.
+/// Returns the label for a failed promotion in `etcd_server_learner_promote_failures`. etcd uses
+/// its internal error texts as labels, and some of these differ from the texts that clients
+/// receive.
 fn promotion_failure(error: Error) -> &'static str {
     match error {
         Error::MemberNotFound => "membership: ID not found",
@@ -237,7 +244,8 @@ impl Cluster for ClusterService {
         let peer_urls = peer_urls::parse(&request.peer_ur_ls)?;
         let change = MemberChange::Add { peer_urls, is_learner: request.is_learner };
         let node = &self.app.node;
-        // Its log is written for etcd, and only an etcd can commit a change without the new voter.
+        // During the rollback window, this member's log must remain usable by etcd, and only etcd
+        // can commit the addition of a second voter without that voter.
         if !request.is_learner
             && node.voters().len() == 1
             && self.app.rollback.window().is_some_and(|window| window.is_open())
@@ -262,7 +270,7 @@ impl Cluster for ClusterService {
         self.cluster_view().check_remove(id)?;
         caller.change_members(MemberChange::Remove(id)).await?;
         let header = self.app.header(0);
-        // A member that has removed itself may still have its row.
+        // A member that has removed itself may still be listed in its own store.
         let members = self.members().into_iter().filter(|member| member.id != id).collect();
         Ok(Response::new(MemberRemoveResponse { header, members }))
     }
@@ -275,8 +283,8 @@ impl Cluster for ClusterService {
         caller.call.notes().target = format!("{:x}", request.id);
         caller.require_admin().await?;
         self.cluster_view().check_update(&request)?;
-        // The check ignores spaces around a URL, but no member could connect to one with spaces. As
-        // in etcd, the URLs keep their order.
+        // The URLs are trimmed, because the check ignores surrounding spaces, but no member could
+        // connect to a URL with spaces. As in etcd, the URLs keep their order.
         let peer_urls = request.peer_ur_ls.iter().map(|url| url.trim().to_owned()).collect();
         let change = MemberChange::Update { id: request.id, peer_urls };
         caller.change_members(change).await?;
@@ -335,7 +343,8 @@ mod tests {
         }
     }
 
-    /// Started voters with ids from 1 and these connections. This member is 1.
+    /// Returns a cluster of started voters with these connection states and ids from 1 upward. The
+    /// local member has id 1.
     fn voters(connections: &[ConnectionState]) -> ClusterView {
         let members = (1..).zip(connections).map(|(id, _)| member(id, "m", false)).collect();
         ClusterView { own: 1, members, connections: connections.to_vec(), is_strict: true }
@@ -437,7 +446,8 @@ mod tests {
         assert_eq!(waiting.check_promote(2), Ok(()), "two of three");
         let more = with(waiting, member(4, "", false), Down);
         assert_eq!(more.check_promote(2), Err(Error::NotEnoughStartedMembers));
-        // As in etcd, this comes before the check for a learner, but after that for the id.
+        // As in etcd, the quorum is checked after the id, but before the check that the member is a
+        // learner.
         assert_eq!(more.check_promote(1), Err(Error::NotEnoughStartedMembers));
         assert_eq!(more.check_promote(9), Err(Error::MemberNotFound));
     }

@@ -1,5 +1,5 @@
-//! The commands that clients send through the log, each with the response that belongs to it. A
-//! service gets the response and the store revision for its header.
+//! Proposes the commands of clients through the Raft log. Each method returns the response to its
+//! command, and the store revision for the response header.
 
 use std::time::Instant;
 
@@ -20,7 +20,7 @@ use crate::app::App;
 use crate::clients::call::Call;
 use crate::clients::limited::{DELAY_MIN, Limit};
 
-/// Takes a response out of the outcome of its command, with the store revision.
+/// Extracts the response of the expected kind and the store revision from the outcome of a command.
 macro_rules! response {
     ($outcome:expr, $kind:ident $(($response:ident))?) => {{
         let outcome = $outcome;
@@ -54,8 +54,8 @@ impl Caller {
     pub(super) async fn compact(&self, request: CompactionRequest) -> Result<(), Status> {
         let is_physical = request.physical;
         let outcome = self.propose(Op::Compaction(request)).await?;
-        // A client that asks for this may rely on the removal of the rows, even if another client
-        // has compacted them.
+        // A client that requests a physical compaction may rely on the rows being removed from
+        // disk, even if another client has already compacted the revision.
         if is_physical && matches!(outcome.result, Err(Error::Compacted)) {
             wait_for_compaction(self.app.reader.compaction_ticket()).await?;
         }
@@ -73,7 +73,7 @@ impl Caller {
         response!(self.propose(Op::LeaseGrant(request)).await?, LeaseGrant(response))
     }
 
-    /// Returns the store revision.
+    /// Revokes a lease. Returns the store revision.
     pub(super) async fn revoke_lease(&self, request: LeaseRevokeRequest) -> Result<i64, Status> {
         let outcome = self.propose(Op::LeaseRevoke(request)).await?;
         response!(outcome, LeaseRevoke).map(|((), revision)| revision)
@@ -85,8 +85,8 @@ impl Caller {
     ) -> Result<(AlarmResponse, i64), Status> {
         let (mut response, mut revision): (AlarmResponse, i64) =
             response!(self.propose(Op::Alarm(request)).await?, Alarm(response))?;
-        // Clients see both kinds of NOSPACE alarm as one, so a disarm clears both. Applying the first command has
-        // brought this member's alarms up to date.
+        // Clients see both kinds of NOSPACE alarm as one alarm, so a disarm clears both kinds.
+        // Applying the first command has brought this member's alarms up to date.
         let with_reserve =
             AlarmMember { member_id: request.member_id, alarm: NOSPACE_WITH_RESERVE };
         if request.action == AlarmAction::Deactivate as i32
@@ -142,7 +142,7 @@ impl Caller {
     }
 }
 
-/// Changes the members, with a line in the audit log.
+/// Changes the cluster membership, and records the change in the audit log.
 pub(super) async fn change_members(
     app: &App,
     call: Option<&Call>,
@@ -160,8 +160,8 @@ async fn wait_for_compaction(ticket: CompactionTicket) -> Result<(), Error> {
     if ticket.wait().await { Ok(()) } else { Err(Error::Stopped) }
 }
 
-/// The error for a reply of the wrong kind from the store. It can only occur if apply has a bug,
-/// and then the caller must not take the reply for a success.
+/// Returns the error for a reply of the wrong kind from the store. Such a reply can only result
+/// from a bug in applying commands, and the client must not mistake it for a success.
 fn unexpected_reply(asked: &str, reply: &Reply) -> Status {
     // Log only the kind: a reply may contain values of clients, or a token.
     let kind = std::mem::discriminant(reply);

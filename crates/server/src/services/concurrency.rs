@@ -1,7 +1,8 @@
-//! The common part of locks and elections. Contenders are keys under one prefix, each attached to a
-//! lease, and the oldest key wins. Everything goes through the other services in this process, with
-//! the client's metadata, so that they check and limit it as if the client had sent it. Nothing is
-//! stored between calls. `candidate` has the way of one call.
+//! The code that the Lock and Election services share. Each candidate is a key under a common
+//! prefix, attached to a lease, and the oldest key wins. All operations call the other services in
+//! this process with the client's metadata, so that those services check and limit each operation
+//! as if the client had sent it. No state is kept between calls. `candidate` implements a single
+//! Lock or Campaign call.
 
 use bytes::Bytes;
 use kelson_api::Error;
@@ -24,7 +25,8 @@ use tonic::metadata::{KeyRef, MetadataMap};
 use tonic::service::Routes;
 use tonic::{Extensions, Request, Status, Streaming};
 
-/// TTL of the lease for a contender that brings none. Unit: seconds. Source: etcd.
+/// TTL of the lease that is granted for a candidate whose request has no lease. Unit: seconds.
+/// Source: etcd.
 const SESSION_TTL: i64 = 60;
 
 /// Clients for the other services in this process.
@@ -46,7 +48,7 @@ impl InternalServices {
         }
     }
 
-    /// Calls the services on behalf of the client that sent this request.
+    /// Returns a client that calls the services on behalf of the sender of `request`.
     pub(super) fn client_for<T>(&self, request: &Request<T>) -> InternalClient {
         InternalClient {
             services: self.clone(),
@@ -56,9 +58,9 @@ impl InternalServices {
     }
 }
 
-/// The metadata for the other services: everything that does not belong to the call itself.
-/// `hasleader` is left out because the call has already been checked for it, and a contender that
-/// waits continues without a leader.
+/// Returns the metadata to forward to the other services, without the headers that apply only to
+/// the original call. `hasleader` is omitted because the call has already passed that check, and a
+/// waiting candidate keeps waiting while there is no leader.
 fn forwarded_metadata(metadata: &MetadataMap) -> MetadataMap {
     let mut kept = metadata.clone();
     for key in metadata.keys() {
@@ -73,8 +75,9 @@ fn forwarded_metadata(metadata: &MetadataMap) -> MetadataMap {
     kept
 }
 
-/// Changes a status as etcd's recipes do: they recognize the server's errors by their text and lose
-/// the code. `Stopped` keeps its code, so that clients still try another member.
+/// Replaces the code of an `etcdserver:` error with `Unknown`, as etcd's lock and election code
+/// does: that code recognizes the server's errors by their text and loses the status code.
+/// `Stopped` keeps its code, so that clients still retry on another member.
 fn without_code(status: Status) -> Status {
     let text = status.message();
     if text.starts_with("etcdserver: ") && text != Error::Stopped.text() {
@@ -88,7 +91,7 @@ fn without_code(status: Status) -> Status {
 pub(super) struct InternalClient {
     services: InternalServices,
     metadata: MetadataMap,
-    /// What the connection tells about the client.
+    /// The extensions of the original request, which describe the client's connection.
     extensions: Extensions,
 }
 
@@ -124,7 +127,7 @@ impl InternalClient {
         Ok(answer.into_inner().header)
     }
 
-    /// The lease to use: the client's own, or a new one if `own` is 0.
+    /// Returns the client's lease `own`, or grants a new lease if `own` is 0.
     pub(super) async fn lease(&self, own: i64) -> Result<CandidateLease, Status> {
         if own != 0 {
             return Ok(CandidateLease { id: own, is_granted: false });
@@ -149,7 +152,8 @@ impl InternalClient {
         let requests = creates.into_iter().map(|create| WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create)),
         });
-        // If the requests ended, the stream would end as soon as it has no watchers.
+        // The request stream is kept open, because the watch stream would otherwise end as soon as
+        // it has no watchers.
         let requests = futures::StreamExt::chain(
             futures::stream::iter(requests.collect::<Vec<_>>()),
             futures::stream::pending(),
@@ -159,11 +163,11 @@ impl InternalClient {
     }
 }
 
-/// The next response of a watch. `None` if a compaction removed its history, so it must start
-/// again.
+/// Returns the next response of a watch, or `None` if a compaction has removed the watched
+/// revisions and the watch must be restarted.
 ///
 /// # Errors
-/// Unknown if the watch was refused; otherwise the status that ended the stream.
+/// `Unknown` if the watch was refused, and otherwise the status that ended the stream.
 pub(super) async fn next(
     responses: &mut Streaming<WatchResponse>,
 ) -> Result<Option<WatchResponse>, Status> {
@@ -181,20 +185,21 @@ pub(super) async fn next(
     }
 }
 
-/// The lease of a contender.
+/// The lease to which a candidate's key is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CandidateLease {
     pub(super) id: i64,
-    /// Granted for this call, so only this contender uses it.
+    /// Whether the lease was granted for this call, in which case only this candidate uses it.
     pub(super) is_granted: bool,
 }
 
-/// The prefix of all contenders for this name.
+/// Returns the key prefix of all candidates for the lock or election `name`.
 pub(super) fn prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
-/// The key of a contender: the prefix, then the lease id in hexadecimal as Go prints it.
+/// Returns the key of a candidate: the prefix, followed by the lease id in hexadecimal as Go prints
+/// it.
 pub(super) fn key(prefix: &Bytes, lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     [prefix.as_ref(), format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
@@ -211,7 +216,8 @@ pub(super) fn oldest(prefix: &Bytes) -> RangeRequest {
     }
 }
 
-/// `create_revision(key) = revision`; 0 means that the key does not exist.
+/// Returns the comparison `create_revision(key) = revision`. Revision 0 means that the key does not
+/// exist.
 pub(super) fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,
@@ -222,7 +228,7 @@ pub(super) fn created_at(key: &Bytes, revision: i64) -> Compare {
     }
 }
 
-/// An operation of a transaction.
+/// Wraps an operation for use in a transaction.
 pub(super) fn op(operation: Operation) -> RequestOp {
     RequestOp { request: Some(operation) }
 }

@@ -1,5 +1,6 @@
-//! The Election service: the owner of the oldest key under a name is the leader, and the value of
-//! that key is what it proclaims. `concurrency` has the rules, and the service itself stores no leader.
+//! The Election service. The owner of the oldest key under a name is the leader, and the value of
+//! that key is the value that the leader proclaims. `concurrency` and `candidate` implement the
+//! rules, and the service itself stores no state.
 
 use bytes::Bytes;
 use kelson_api::Error;
@@ -23,7 +24,8 @@ use super::candidate::acquire;
 use super::concurrency::{self, InternalClient, InternalServices, created_at, op};
 use crate::app::App;
 
-/// Most responses that may wait for one observer; then the service waits for the client.
+/// Maximum number of responses that are queued for one observer. When the queue is full, the
+/// service waits for the client.
 const OBSERVED_MAX: usize = 16;
 
 /// Serves elections.
@@ -38,7 +40,8 @@ impl ElectionService {
     }
 
     fn client_for<T>(&self, request: &Request<T>) -> Result<InternalClient, Status> {
-        // The services that this one calls check the caller.
+        // The caller's permissions are checked by the KV, Lease and Watch services that this
+        // service calls.
         let _caller =
             self.admission.admit_unary(request.metadata(), request.extensions(), false)?;
         Ok(self.services.client_for(request))
@@ -78,7 +81,8 @@ impl Election for ElectionService {
         let client = self.client_for(&request)?;
         let CampaignRequest { name, lease, value } = request.into_inner();
         let lease = client.lease(lease).await?;
-        // If the key is gone, another client may lead too. Unlike etcd, this service reports that.
+        // If the key was deleted, another client may be the leader. Unlike etcd, this service then
+        // returns an error.
         let winner = acquire(client, &name, lease, Some(value)).await?.ok_or_else(not_leader)?;
         let leader = LeaderKey { name, key: winner.key, rev: winner.revision, lease: lease.id };
         Ok(Response::new(CampaignResponse { header: winner.entered, leader: Some(leader) }))
@@ -146,8 +150,8 @@ impl Election for ElectionService {
     }
 }
 
-/// Key and revision of the last response, so that a restarted watch does not repeat it. The key of
-/// a new leader is always sent, even if its revision is lower.
+/// The key and revision of the last response, which keep a restarted watch from repeating that
+/// response. The key of a new leader is always sent, even if its revision is lower.
 #[derive(Default)]
 struct LastSent {
     key: Bytes,
@@ -156,7 +160,8 @@ struct LastSent {
 
 type Observer = mpsc::Sender<Result<LeaderResponse, Status>>;
 
-/// Sends the leader and every later change, in order. Returns only if it cannot continue, and why.
+/// Sends the current leader and every later change to the observer, in order. Returns only with the
+/// error that prevents it from continuing.
 async fn observe(client: &InternalClient, prefix: &Bytes, observer: &Observer) -> Status {
     let mut last_sent = LastSent::default();
     let mut from_revision = 0;
@@ -172,8 +177,9 @@ async fn observe(client: &InternalClient, prefix: &Bytes, observer: &Observer) -
     }
 }
 
-/// Sends the leader at a revision (0 = the newest) and its values until its key is deleted. Returns
-/// the revision to continue from, or 0 if a compaction removed what comes next.
+/// Sends the leader at `revision` (0 means the newest revision), and then each new value until the
+/// leader's key is deleted. Returns the revision to continue from, or 0 if a compaction has removed
+/// the following revisions.
 async fn observe_one(
     client: &InternalClient,
     prefix: &Bytes,
@@ -202,7 +208,8 @@ async fn observe_one(
     let mut watch = Some(client.watch(vec![create]).await?);
     while let Some(responses) = &mut watch {
         let Some(response) = concurrency::next(responses).await? else { return Ok(0) };
-        // A watch that nobody reads could keep a huge revision from being compacted.
+        // If the events do not fit into the observer's queue, the watch is closed, because an
+        // unread watch could keep a huge revision from being compacted.
         if response.events.len() > observer.capacity() {
             watch = None;
         }
@@ -217,8 +224,8 @@ async fn observe_one(
     Ok(last_sent.revision.max(from - 1))
 }
 
-/// The first key that is put under the prefix from a revision on, with a header for its revision.
-/// `None` if the watch must start again.
+/// Waits for the first put under the prefix at or after revision `from`. Returns the key with a
+/// header for its revision, or `None` if the watch must be restarted.
 async fn first_put(
     client: &InternalClient,
     prefix: &Bytes,

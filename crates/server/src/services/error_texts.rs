@@ -12,8 +12,8 @@ use tower::{Layer, Service};
 
 use crate::net::fast_path::NOT_PROTOBUF;
 
-/// Every service of this server, to tell an unknown method from an unknown service. Keep it in step
-/// with `services::for_clients`.
+/// The names of all services of this server, used to distinguish an unknown method from an unknown
+/// service. This list must match `services::for_clients`.
 pub(super) const SERVICES: [&str; 9] = [
     "etcdserverpb.KV",
     "etcdserverpb.Watch",
@@ -28,7 +28,8 @@ pub(super) const SERVICES: [&str; 9] = [
 
 /// Start of tonic's text for a message above the size limit; two numbers follow.
 const TOO_LARGE: &str = "Error, decoded message length too large: found ";
-/// The text between the two numbers.
+/// The text between the message size and the limit in tonic's error for a message that is too
+/// large.
 const TOO_LARGE_LIMIT: &str = " bytes, the limit is: ";
 
 /// Gives an error from a request stream the text that grpc-go would use.
@@ -46,7 +47,7 @@ pub(crate) fn translate(status: Status) -> Status {
     status
 }
 
-/// The two numbers in tonic's text for a message that is too large.
+/// Parses the message size and the limit from tonic's error for a message that is too large.
 fn too_large(text: &str) -> Option<(u64, u64)> {
     let (size, limit) = text.strip_prefix(TOO_LARGE)?.split_once(TOO_LARGE_LIMIT)?;
     Some((size.parse().ok()?, limit.strip_suffix(" bytes")?.parse().ok()?))
@@ -64,7 +65,7 @@ fn unknown_method(path: &str) -> Status {
     }
 }
 
-/// The status that should replace the one in these headers, if any.
+/// Returns the status that should replace the status in these response headers, if any.
 fn replacement(path: &str, headers: &HeaderMap) -> Option<Status> {
     // A running call has no status in its headers, so nearly all calls return here.
     let code = headers.get(Status::GRPC_STATUS)?;
@@ -168,7 +169,7 @@ mod tests {
         assert!(replacement("/etcdserverpb.KV/Range", &HeaderMap::new()).is_none());
     }
 
-    /// The text comes from prost: this test fails if prost changes it.
+    /// `NOT_PROTOBUF` is copied from prost, so this test fails if prost changes its error text.
     #[test]
     fn prost_still_uses_the_words() {
         use kelson_api::Message as _;

@@ -1,4 +1,5 @@
-//! The direct way to the services: decodes the requests of a call and starts it.
+//! Connects the fast path to the services: decodes the requests of a call and passes them to the
+//! service.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::net::fast_path::{
     OpenFuture, RequestSource, Requests, decode,
 };
 
-/// The methods that clients call most.
+/// The services whose most frequent methods are served on the fast path.
 pub(super) struct FastPathCalls {
     pub(super) kv: Arc<KvService>,
     pub(super) watch: Arc<WatchService>,
@@ -33,7 +34,8 @@ impl FastPathService for FastPathCalls {
     fn call(&self, request: FastPathRequest<'_, Bytes>) -> FastPathFuture {
         let info = call_info(&request);
         let kv = Arc::clone(&self.kv);
-        // Each method has types of its own, so that this cannot be a function.
+        // This is a macro rather than a function, because each method has its own request and
+        // response types.
         macro_rules! start {
             ($method:ident, $reply:ident) => {
                 match decode(request.input) {

@@ -1,8 +1,8 @@
-//! Hashes passwords and checks them. Both are slow by design, and every client may ask for a check.
-//! So the work runs on separate threads and on half of the CPUs at most, to keep the member
-//! reachable for the others, and the number of waiting requests is limited. The newest and the oldest request
-//! take turns: in a storm of logins, the client of the oldest one may give up before its check has ended, but
-//! one that stays must not wait for ever.
+//! Hashes and checks passwords. Both operations are slow by design, and any client can request a
+//! check. The work therefore runs on separate threads and on at most half of the CPUs, so that the
+//! member stays responsive, and the number of waiting requests is limited. The queue alternates
+//! between the newest and the oldest request: during a burst of logins, the oldest request's client
+//! may time out before its check ends, but a client that keeps waiting must not starve.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,27 +19,28 @@ use tonic::Status;
 /// Most bytes of a password that bcrypt takes into account.
 const PASSWORD_MAX: usize = 72;
 
-/// Most passwords that wait; another one fails with `too many requests`. All
-/// clients may log in at once, as after a restart, and each may wait as long as it likes.
+/// Maximum number of queued passwords. Further requests fail with `too many requests`. The limit is
+/// high because all clients may log in at once, for example after a restart, and each client may
+/// wait indefinitely.
 const WAITING_MAX: usize = 10_000;
 
 /// Hashes passwords and checks them.
 pub(super) struct PasswordHasher {
-    /// Logarithm of the number of rounds.
+    /// The bcrypt cost, which is the logarithm of the number of rounds.
     cost: u32,
     waiting_max: usize,
     queue: Arc<Mutex<Queue>>,
 }
 
 struct Queue {
-    /// By the number of their arrival.
+    /// The queued jobs, keyed by their arrival number.
     waiting: BTreeMap<u64, Box<dyn FnOnce() + Send>>,
     arrivals: u64,
-    /// So many more threads may start.
+    /// The number of additional worker threads that may be started.
     idle_threads: usize,
 }
 
-/// Takes a request out of the queue when its client has gone.
+/// A guard that removes a job from the queue if its client cancels the request.
 struct Queued<'a>(&'a Mutex<Queue>, u64);
 
 impl Drop for Queued<'_> {
@@ -48,14 +49,14 @@ impl Drop for Queued<'_> {
     }
 }
 
-/// Works until nothing waits.
+/// Runs queued jobs, alternating between the oldest and the newest, until the queue is empty.
 fn drain(queue: &Mutex<Queue>) {
     for takes_oldest in [true, false].into_iter().cycle() {
         let mut queue = queue.lock();
         let next = if takes_oldest { queue.waiting.pop_first() } else { queue.waiting.pop_last() };
         let Some((_, work)) = next else { return queue.idle_threads += 1 };
         drop(queue);
-        // Its caller finds its channel closed.
+        // If the job panics, its caller sees a closed result channel.
         let _panicked = catch_unwind(AssertUnwindSafe(work));
     }
 }
@@ -71,7 +72,8 @@ impl PasswordHasher {
         Self { cost, waiting_max, queue: Arc::new(Mutex::new(queue)) }
     }
 
-    /// Hashes a password, in the encoding that a request uses.
+    /// Hashes a password. Returns the hash in base64, as the `hashed_password` field of a request
+    /// requires.
     ///
     /// # Errors
     /// `PasswordTooLong`, `TooManyRequests`.
@@ -85,7 +87,7 @@ impl PasswordHasher {
             tracing::error!(%error, "a password cannot be hashed");
             Status::unknown(format!("bcrypt: {error}"))
         })?;
-        // The bcrypt version that etcd writes.
+        // The hash uses the same bcrypt version as etcd.
         Ok(STANDARD.encode(parts.format_for_version(bcrypt::Version::TwoA)))
     }
 
@@ -128,8 +130,8 @@ impl PasswordHasher {
     }
 }
 
-/// Returns the part of a password that bcrypt takes into account. Clients may send long ones, which
-/// would take memory while they wait.
+/// Returns the prefix of a password that bcrypt takes into account. Clients may send long
+/// passwords, which would otherwise occupy memory while they are queued.
 pub(super) fn significant(password: &str) -> Bytes {
     let length = password.len().min(PASSWORD_MAX);
     Bytes::copy_from_slice(&password.as_bytes()[..length])

@@ -66,8 +66,8 @@ impl Health for HealthService {
         } else {
             ServingStatus::ServiceUnknown
         };
-        // The status never changes during a connection. So the stream sends it once and then stays
-        // open until the client leaves.
+        // The status never changes during a connection, so the stream sends the status once and
+        // then stays open until the client disconnects.
         let first = futures::stream::iter([Ok(response(status))]);
         let end = futures::stream::once(async move { Err(leader_watch.ended().await.into()) });
         Ok(Response::new(Box::pin(first.chain(end))))

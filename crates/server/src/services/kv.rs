@@ -52,7 +52,7 @@ impl KvService {
             return Ok(());
         }
         let mut barrier = pin!(self.app.node.read_barrier());
-        // The only voter waits for nobody, and then has no time to note.
+        // A sole voter passes the barrier without waiting, so there is no waiting time to record.
         if let Poll::Ready(passed) = futures::poll!(&mut barrier) {
             return passed.map(drop);
         }
@@ -90,7 +90,7 @@ impl KvService {
     }
 }
 
-/// The methods that have a direct way, too.
+/// The KV methods that both the fast path and tonic's router call.
 impl KvService {
     pub(super) async fn answer_range(
         &self,
@@ -111,7 +111,8 @@ impl KvService {
         self.note_slow_read(&caller.call, "Range", answer.as_ref().ok().map(|it| &it.0));
         let (mut response, revision) = answer?;
         permit.recheck()?;
-        // A client that finds its one key wants that key. Other members need not hear of all those reads.
+        // A client that finds the single key it asked for is interested only in that key. Such
+        // reads are frequent, so they are not announced to other members.
         let key = (is_list || response.count == 0).then_some(&key[..]);
         if !is_further_page {
             self.read_notices.note(&caller.call, key, revision);
@@ -198,13 +199,14 @@ impl KvService {
     }
 }
 
-/// What a request from the router says about its call, and its message.
+/// Splits a request from tonic's router into the details of the call and the request message.
 fn parts<T>(request: Request<T>) -> (CallInfo, T) {
     let info = CallInfo::new(request.metadata(), request.extensions());
     (info, request.into_inner())
 }
 
-/// tonic would encode a long response whole. It gets an empty one, which the layer around it replaces.
+/// Wraps a response for tonic. tonic would encode a long response in one piece, so it gets an empty
+/// response instead, and `grpc_layer` replaces the body with one that is encoded in chunks.
 fn respond<T: Message + Default>(
     call: &Call,
     response: T,

@@ -1,5 +1,5 @@
-//! The Lease service. Grants and revocations go through the log. Renewals and questions about the
-//! remaining time go to the lessor, which has the leader's deadlines.
+//! The Lease service. Grants and revocations go through the log. Renewals and TimeToLive requests
+//! go to the lessor, which keeps the deadlines on the leader.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,9 +29,10 @@ use crate::lease::Lessor;
 use crate::space::cost::LEASE_COST;
 use crate::space::quota::Quota;
 
-/// Most renewals of one stream that wait for the leader at a time.
+/// Maximum number of renewals of one stream that wait for the leader at the same time.
 const OPEN_PER_STREAM: usize = 512;
-/// Most such renewals of all streams, beyond the first of each. A renewal takes about 2 KiB.
+/// Maximum number of waiting renewals across all streams, not counting the first renewal of each
+/// stream. A renewal takes about 2 KiB.
 const OPEN_BEYOND_FIRST: usize = 4096;
 
 /// Serves leases.
@@ -87,7 +88,8 @@ impl LeaseService {
         }))
     }
 
-    /// Grants a lease, and makes sure that its time has begun before the client gets the answer.
+    /// Grants a lease, and ensures that the leader has started the lease's TTL before the client
+    /// gets the response.
     async fn grant(
         &self,
         caller: &Caller,
@@ -97,14 +99,14 @@ impl LeaseService {
         loop {
             let started = Instant::now();
             let granted = caller.grant_lease(request).await?;
-            // The leader may have started the lease's time at any moment since `started`.
+            // The leader may have started the lease's TTL at any moment since `started`.
             let is_prompt = started.elapsed() < self.app.limits.heartbeat;
             if is_new_id && is_prompt {
                 return Ok(granted);
             }
-            // A proposal to end an earlier lease with this id may still be applied, and would end
-            // this lease too. The leader answers once there is none; by then this lease either
-            // exists or must be granted again.
+            // A proposal to revoke an earlier lease with this id may still be applied, and would
+            // revoke this lease too. The leader answers the renewal only when no such proposal is
+            // open. By then, this lease either exists or must be granted again.
             if self.lessor.renew(request.id).await? > 0 {
                 return Ok(granted);
             }
@@ -135,7 +137,7 @@ impl LeaseIds {
         loop {
             let counter = self.next.fetch_add(1, Ordering::Relaxed) + 1;
             let id = self.member | (counter & ((1 << Self::COUNTER_BITS) - 1));
-            // Without the sign bit the id prints as etcd's ids do.
+            // The sign bit is cleared, so that the id prints like etcd's ids.
             match i64::try_from(id & (u64::MAX >> 1)).unwrap_or(0) {
                 0 => continue,
                 id => return id,
@@ -197,11 +199,12 @@ impl Lease for LeaseService {
         let (caller, request) = self.admission.admit(request)?;
         caller.require_user().await?;
         if request.keys {
-            // Once as a list, and once encoded.
+            // The keys are in memory twice: once as a list, and once encoded.
             caller.wait_for_room(2 * self.app.reader.lease_keys_memory(request.id)).await?;
         }
         let mut response = self.lessor.time_to_live(request.id, request.keys).await?;
-        // Check the keys in the response, whatever this member itself knows of the lease.
+        // Permissions are checked for the keys in the leader's response, which may differ from the
+        // keys that this member has for the lease.
         self.app.reader.check_keys(&caller.auth_info().await?, &response.keys)?;
         response.header = self.app.header(self.app.reader.revision());
         Ok(Response::new(response))
@@ -221,8 +224,8 @@ impl Lease for LeaseService {
     }
 }
 
-/// A stream of renewals. It reads a request only after the previous one is answered, so flow
-/// control slows down a client that sends faster than it is served.
+/// A stream of lease renewals. The stream reads a request only while the limits on open renewals
+/// allow it, so flow control slows down a client that sends faster than it is served.
 struct KeepAlive<R> {
     app: App,
     lessor: Arc<Lessor>,
@@ -230,7 +233,8 @@ struct KeepAlive<R> {
     leader_watch: LeaderWatch,
     /// `None` once the client has closed its side.
     requests: Option<R>,
-    /// A client renews all its leases on one stream, so a renewal must not wait for the response to an earlier one.
+    /// The renewals in progress, in request order. A client renews all its leases on one stream, so
+    /// a renewal must not wait for the response to an earlier renewal.
     open: FuturesOrdered<BoxFuture<'static, Result<LeaseKeepAliveResponse, Status>>>,
     further: Arc<Semaphore>,
 }
@@ -239,7 +243,8 @@ impl<R> KeepAlive<R>
 where
     R: Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
 {
-    /// The next response; `None` once the client has closed its side, and has all responses.
+    /// Returns the next response, or `None` once the client has closed its side and all responses
+    /// were returned.
     async fn answer(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Status> {
         loop {
             if let Poll::Ready(Some(answer)) = futures::poll!(self.open.next()) {
@@ -254,8 +259,8 @@ where
                 return self.open.next().await.transpose();
             };
             let request = tokio::select! {
-                // Serve a request that has arrived even if the leader is lost: the client gets the
-                // error.
+                // A request that has arrived is served even if the leader is lost. The renewal then
+                // returns the error to the client.
                 biased;
                 Some(answer) = self.open.next() => return answer.map(Some),
                 request = requests.try_next() => request.map_err(|status| {

@@ -1,5 +1,6 @@
-//! Reads the keys of a listing as its client takes them. If a compaction waits for it, the rest is read at
-//! once where the budget has room, whatever the client does.
+//! Reads the keys of a listing at the pace at which the client receives them. If the listing delays
+//! a compaction and the memory budget has room, the remaining keys are read at once, regardless of
+//! the client's pace.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

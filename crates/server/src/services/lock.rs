@@ -1,5 +1,5 @@
-//! The Lock service: a mutex that belongs to the oldest key under a name. `concurrency` has the rules,
-//! and the service itself keeps no locks.
+//! The Lock service: a mutex that is held by the owner of the oldest key under a name.
+//! `concurrency` and `candidate` implement the rules, and the service itself stores no state.
 
 use kelson_api::v3lockpb::lock_server::Lock;
 use kelson_api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
@@ -25,7 +25,7 @@ impl LockService {
 #[tonic::async_trait]
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        // The services called below check the caller.
+        // The caller's permissions are checked by the services that are called below.
         let _caller =
             self.admission.admit_unary(request.metadata(), request.extensions(), false)?;
         let client = self.services.client_for(&request);
@@ -40,7 +40,7 @@ impl Lock for LockService {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        // The services called below check the caller.
+        // The caller's permissions are checked by the KV service, which deletes the key.
         let _caller =
             self.admission.admit_unary(request.metadata(), request.extensions(), false)?;
         let client = self.services.client_for(&request);

@@ -21,7 +21,7 @@ use super::{downgrade, snapshot};
 use crate::app::App;
 use crate::clients::blocking::BlockingPool;
 
-/// Serves operators and their tools.
+/// Implements the Maintenance service, which operators and their tools call.
 pub(super) struct MaintenanceService {
     app: App,
     admission: Admission,
@@ -80,8 +80,9 @@ impl Maintenance for MaintenanceService {
             let dir = kelson_storage::with_real_paths(dir.as_deref().unwrap_or_default());
             errors.push(format!("the disk of this member is nearly full: free space for {dir}"));
         }
-        // Restore scripts derive a revision bump from the index, because in etcd each revision takes an
-        // entry. Beside etcd members, tools compare the index with theirs.
+        // The reported index is at least the revision: restore scripts derive a revision bump from
+        // the index, because in etcd each revision takes one log entry. If any voter runs etcd, the
+        // real index is reported, because tools compare the indexes of the members.
         let revision = self.app.reader.revision();
         let least_index =
             if self.app.node.voters().into_iter().any(|id| self.app.node.runs_etcd(id)) {
@@ -114,7 +115,8 @@ impl Maintenance for MaintenanceService {
         caller.require_admin().await?;
         let reader = self.app.reader.clone();
         let metrics = Arc::clone(&self.app.metrics);
-        // The work updates the metrics itself, because it goes on if the client leaves.
+        // The closure updates the metrics itself, because it continues to run if the client
+        // disconnects.
         let work = move || {
             let start = std::time::Instant::now();
             let before = reader.sizes().total;

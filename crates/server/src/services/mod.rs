@@ -59,13 +59,13 @@ pub(crate) struct ServiceParts {
     pub(crate) watch: watch::WatchServer,
 }
 
-/// Creates all services, in one router that answers with grpc-go's error texts, and the direct way
-/// to the most frequent methods. Call it once per process.
+/// Creates all client services. Returns a router that uses grpc-go's error texts, and the fast path
+/// for the most frequent methods. Call this function once per process.
 #[must_use]
 pub(crate) fn for_clients(app: &App, parts: ServiceParts) -> (Routes, Arc<dyn FastPathService>) {
     let ServiceParts { lessor, quota, probes, read_notices, watch } = parts;
     let bytes_max = app.limits.max_decoding_bytes();
-    // Each service has a type of its own, so that this cannot be a function.
+    // This is a macro rather than a function, because each service has a different type.
     macro_rules! limited {
         ($server:expr) => {
             $server

@@ -1,5 +1,6 @@
-//! RangeStream: sends a range in chunks of the same revision, so that neither side holds a large
-//! list at once. A chunk is read only after the client has taken the previous one.
+//! RangeStream: sends a range in chunks that all come from the same revision, so that neither side
+//! holds a large list at once. A chunk is read only after the client has received the previous
+//! chunk.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,16 +23,17 @@ use crate::clients::job::Job;
 pub(super) type Chunks =
     Pin<Box<dyn Stream<Item = Result<RangeStreamResponse, Status>> + Send + 'static>>;
 
-/// Number of keys in the first chunk. Each further one may have twice as many, as in etcd.
+/// Maximum number of keys in the first chunk. As in etcd, the limit doubles with each further
+/// chunk.
 const KEYS_FIRST: usize = 10;
 
-/// A chunk is in memory as rows and encoded.
+/// The number of copies of a chunk in memory: one as rows, and one encoded.
 const COPIES: usize = 2;
 /// Most keys in a chunk, however small they are.
 const KEYS_MAX: usize = 10_000;
 
-/// Starts a range that is already validated. It reads the first chunk at once, so that an error in
-/// the request becomes the status of the call.
+/// Starts streaming a range that is already validated. The first chunk is read immediately, so that
+/// an error in the request becomes the status of the call.
 ///
 /// # Errors
 /// As `Reader::range_chunks`.
@@ -63,8 +65,8 @@ pub(super) async fn start(
     })))
 }
 
-/// The first chunk ends with the row that makes it this long. Later ones are shorter, because a client
-/// that pauses keeps one in memory.
+/// Returns the size limit of the first chunk, which ends with the row that reaches the limit. Later
+/// chunks are shorter, because a client that pauses keeps one chunk in memory.
 fn chunk_bytes(app: &App) -> usize {
     app.limits.max_request_bytes / 2
 }
@@ -80,9 +82,10 @@ pub(super) struct StreamConditions {
     pub(super) call: Arc<Call>,
 }
 
-/// Reads the next chunk with the memory of the last one, so that a stream that is being read does not
-/// queue behind unread ones. Without `room` for the largest possible chunk, it reads a short one, for
-/// which a modest client never waits.
+/// Reads the next chunk. The memory reservation of the previous chunk is reused, so that a stream
+/// whose client is reading does not queue behind unread streams. If `room` bytes for the largest
+/// possible chunk cannot be reserved, a short chunk is read instead, for which a client that holds
+/// little memory never waits.
 fn read_chunk(
     call: &Arc<Call>,
     blocking: &BlockingPool,

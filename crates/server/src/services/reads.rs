@@ -1,6 +1,6 @@
-//! Runs the reads of the KV service: small ones in place, long ones on other threads. A large range
-//! becomes a listing, whose keys are read while they are sent. Any other large response is read when
-//! there is memory for it.
+//! Runs the reads of the KV service: short reads on the calling task, and long reads on other
+//! threads. A large range becomes a listing, whose keys are read while the response is sent. Any
+//! other large response is read once memory has been reserved for it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -25,12 +25,13 @@ pub(super) trait Read: Send + Sync + 'static {
     type Response: Send + 'static;
 
     fn is_quick(&self, reader: &Reader) -> bool;
-    /// Rows beyond `room` bytes go into listings where that is possible.
+    /// Runs the read. Where possible, rows beyond the first `room` bytes are returned as listings
+    /// instead of being loaded.
     fn run(&self, reader: &Reader, room: usize) -> Result<Answer<Self::Response>, Error>;
-    /// What the response will probably have.
+    /// Estimates the size of the response.
     fn expected(&self, reader: &Reader, may_list: bool) -> Size;
     fn reads_old_rows(&self) -> bool;
-    /// The range of a response that has this position among the listings.
+    /// Returns the range response within `response` to which the listing at index `at` belongs.
     fn range_at(response: &mut Self::Response, at: usize) -> Option<&mut RangeResponse>;
 }
 
@@ -95,7 +96,8 @@ impl Read for TxnRequest {
     }
 }
 
-/// Returns the response and the store revision. The call keeps the memory until it ends.
+/// Runs a read, and returns the response and the store revision. The memory of the response stays
+/// reserved until the call ends.
 pub(super) async fn run<R: Read>(
     reader: &Reader,
     (blocking, throttle): (&BlockingPool, &Throttle),
@@ -110,7 +112,7 @@ pub(super) async fn run<R: Read>(
     let quick = request.is_quick(reader).then(|| noted(call, timed(&request, reader, may_list)));
     match quick.transpose()? {
         Some(answer) if is_small(&answer) => Ok((answer.response, answer.revision)),
-        // In a box, because each small call would otherwise copy the large state of this future.
+        // The future is boxed, because each small call would otherwise copy its large state.
         first => Box::pin(run_large(reader, blocking, throttle, call, request, first)).await,
     }
 }
@@ -125,13 +127,15 @@ fn timed<R: Read>(
     (request.run(reader, room), start.elapsed())
 }
 
-/// Adds the time of a step to that which the call has spent in the store.
+/// Adds the duration of one step to the time that the call has spent in the store, and returns the
+/// step's result.
 fn noted<T>(call: &Call, (result, time): (T, Duration)) -> T {
     call.notes().apply += time;
     result
 }
 
-/// As [`run`]. There is a `first` answer if the read was quick.
+/// Continues [`run`] for a slow read or a large response. `first` is the result of a first attempt,
+/// if the read was quick enough for one.
 async fn run_large<R: Read>(
     reader: &Reader,
     blocking: &BlockingPool,
@@ -158,7 +162,8 @@ async fn run_large<R: Read>(
         } else {
             let request = Arc::clone(&request);
             let reader = reader.clone();
-            // A canceled read runs to its end, and needs its memory until then.
+            // The closure owns the reservation, because a canceled read runs to its end and needs
+            // its memory until then.
             let read = move || (timed(&*request, &reader, may_list), reservation);
             let (step, reservation) = on_thread(blocking, call, read).await?;
             (noted(call, step), reservation)
@@ -188,12 +193,14 @@ async fn run_large<R: Read>(
             notes.pinned = pinned;
             return Ok((response, revision));
         }
-        // The response must not wait in memory, so it is read again. The range may grow until then.
+        // The response must not stay in memory without a reservation, so it is dropped and read
+        // again. The next reservation has a margin, because the range may grow in the meantime.
         wanted = (needed + needed / 8).max(CHUNK + 1);
     }
 }
 
-/// Runs one step of a long read, and reports the call if it waits behind other reads of its connection.
+/// Runs one step of a long read on the blocking pool. Reports the call as delayed if the step
+/// waited behind other reads of the same connection.
 async fn on_thread<T: Send + 'static>(
     blocking: &BlockingPool,
     call: &Call,
@@ -207,7 +214,8 @@ async fn on_thread<T: Send + 'static>(
     Ok(result)
 }
 
-/// Replaces the store's error for a sort that does not fit into memory with one that names the cause.
+/// Replaces the store's error for a sort that does not fit into memory with an error that names the
+/// cause.
 fn explained(error: Error) -> Status {
     match error {
         Error::RequestTooLarge => Status::resource_exhausted(
@@ -217,7 +225,8 @@ fn explained(error: Error) -> Status {
     }
 }
 
-/// Measures a listing in time slices, like those in which it is sent.
+/// Computes the encoded length of a listing. The work is divided into time slices, as sending the
+/// listing is.
 async fn measured(
     mut listing: Box<Listing>,
     blocking: &BlockingPool,

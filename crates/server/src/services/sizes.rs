@@ -1,5 +1,6 @@
-//! How much memory the responses of the KV service take. A read that finds no room is repeated later.
-//! A write cannot be, so it waits beforehand for what its response will probably need.
+//! Estimates and reserves the memory that the responses of the KV service take. A read for which no
+//! memory is available is repeated later. A write cannot be repeated, so it first waits for the
+//! memory that its response will probably need.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -17,10 +18,11 @@ use super::caller::Caller;
 use crate::clients::budget::{CHUNK, Use};
 use crate::clients::call::Call;
 
-/// Memory of a key in a response, beside its bytes.
+/// The memory that a key-value pair takes in a response, in addition to the bytes of its key and
+/// value.
 const KEY_BYTES: usize = 160;
 
-/// The keys of a response, and the bytes of their rows.
+/// The size of a response: its number of keys, and the total bytes of its keys and values.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Size {
     keys: usize,
@@ -36,7 +38,8 @@ impl Size {
         self.keys * KEY_BYTES + self.bytes
     }
 
-    /// The memory that the call has to hold for it. Rows of older revisions may be copies from disk.
+    /// Returns the memory that the call must reserve for a response of this size. Values that are
+    /// shared with the store are not counted, but rows of older revisions may be copies from disk.
     pub(super) fn memory(self, reader: &Reader, call: &Call, has_old_rows: bool) -> usize {
         if self.total() <= CHUNK {
             return self.total();
@@ -75,8 +78,9 @@ pub(super) fn reads_old_rows(request: &TxnRequest) -> bool {
     })
 }
 
-/// `may_list` says whether a [`Listing`] takes the place of many keys. A single key counts as nothing, so
-/// that the usual calls need no look into the store.
+/// Estimates the size of a range response. `may_list` is true if a [`Listing`] can replace a large
+/// set of keys. A single key counts as zero, so that the most common calls need no lookup in the
+/// store.
 pub(super) fn expected_of_range(reader: &Reader, request: &RangeRequest, may_list: bool) -> Size {
     if request.range_end.is_empty() || may_list && Listing::is_possible(request) {
         return Size::default();
@@ -134,15 +138,17 @@ fn expected_of_branches(
 }
 
 impl Caller {
-    /// Waits until there is room for the response to a write.
+    /// Waits until memory for the expected response to a write is reserved.
     pub(super) async fn make_room(&self, expected: Size, has_old_rows: bool) -> Result<(), Status> {
         self.wait_for_room(expected.memory(&self.app.reader, &self.call, has_old_rows)).await
     }
 
-    /// Waits until there is room for a response, and counts it until its call ends.
+    /// Waits until `memory` bytes are reserved for a response. The reservation lasts until the call
+    /// ends.
     pub(super) async fn wait_for_room(&self, memory: usize) -> Result<(), Status> {
         if memory > CHUNK {
-            // The budget has to know of the login before the write shows it.
+            // The budget depends on whether the connection has logged in, so the credentials are
+            // checked now rather than when the write is proposed.
             self.has_login().await;
             let reservation = self.call.connection_budget.wait_for(Use::Response, memory).await?;
             self.call.notes().response = Some(reservation);
@@ -150,7 +156,7 @@ impl Caller {
         Ok(())
     }
 
-    /// Counts the response to a write, until its call ends.
+    /// Reserves memory for the actual response to a write, until the call ends.
     pub(super) fn keep(&self, size: Size, has_old_rows: bool) {
         let memory = size.memory(&self.app.reader, &self.call, has_old_rows);
         if memory > CHUNK {

@@ -1,5 +1,5 @@
-//! The Snapshot call: sends a snapshot file in chunks of a fixed size, then its SHA-256. The file is
-//! read in steps, so a client that pauses keeps no thread.
+//! The Snapshot call: sends a snapshot file in chunks of a fixed size, followed by the file's
+//! SHA-256. The file is read in steps, so a client that pauses does not occupy a thread.
 
 use std::io;
 
@@ -20,9 +20,9 @@ use crate::clients::job::Job;
 
 /// Bytes in every chunk but the last. The size is etcd's; tools depend only on the whole file.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// Chunks of one step. The next step is read while they are sent.
+/// Number of chunks that are read in one step. The next step is read while these chunks are sent.
 const STEP_CHUNKS: usize = 32;
-/// About the memory of a snapshot that is being sent.
+/// Approximate memory use of a snapshot while it is being sent.
 const MEMORY_BYTES: usize = 5 << 20;
 
 /// The messages of one snapshot.
@@ -72,9 +72,9 @@ fn failure(error: impl ToString) -> Status {
 
 struct SnapshotChunks {
     parts: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>,
-    /// What is left of the last part.
+    /// The bytes of the current part of the file that are not in a chunk yet.
     pending: Bytes,
-    /// `None` after the last message.
+    /// The running checksum of the file. `None` after the last message, which carries the checksum.
     digest: Option<Sha256>,
     left: u64,
     version: String,
@@ -193,7 +193,8 @@ mod tests {
         assert!(long[0].is_err() && long.len() == 1);
     }
 
-    /// The client must not take the incomplete snapshot for a complete one.
+    /// If reading panics, the stream must end with an error, so that the client does not mistake
+    /// the incomplete snapshot for a complete one.
     #[tokio::test]
     async fn a_panic_is_no_end() {
         let parts = std::iter::from_fn(|| panic!("on purpose"));

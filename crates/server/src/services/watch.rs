@@ -1,6 +1,6 @@
 //! The gRPC service `etcdserverpb.Watch`: admits a stream, passes it to `watch::WatchStream`, and
-//! decides with which status it ends. It is registered by hand instead of through the generated
-//! stub, because it sends events that are already encoded.
+//! determines the status with which the stream ends. The service is registered by hand instead of
+//! through the generated stub, because it sends events that are already encoded.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ use crate::watch::{
 /// How often the metrics are updated.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What tonic gets to encode: nothing. Its encoder would copy each response whole, and keep the buffer.
+/// The empty response stream that is given to tonic in place of the real responses. tonic's encoder
+/// would copy each response whole, and would keep the buffer.
 type NoReplies = futures::stream::Empty<Result<WatchReply, Status>>;
 
 /// The tasks of the Watch service. Both end when the server stops.
@@ -76,7 +77,8 @@ pub(crate) fn server(app: &App, read_notices: &ReadNotices) -> (WatchServer, Wat
     (WatchServer { service: Arc::new(service), max_decoding_bytes }, tasks)
 }
 
-/// Runs the hub until the server stops. Dropping the hub then releases the member.
+/// Runs the hub until the server stops. The hub is then dropped, which releases its handles to the
+/// member.
 async fn run_hub(hub: Hub<MemberSource>, mut stopping: watch::Receiver<bool>) {
     tokio::select! {
         () = hub.run() => {}
@@ -84,7 +86,7 @@ async fn run_hub(hub: Hub<MemberSource>, mut stopping: watch::Receiver<bool>) {
     }
 }
 
-/// What every stream needs.
+/// The state that all watch streams share.
 pub(super) struct WatchService {
     member: MemberSource,
     hub: HubHandle,
@@ -133,7 +135,8 @@ impl WatchService {
     }
 }
 
-/// Checks each create request, as etcd does. An existing watcher continues if permissions change.
+/// Returns an authorizer that checks the caller's permission for each create request, as etcd does.
+/// An existing watcher continues if permissions change.
 fn range_authorizer(caller: Caller) -> RangeAuthorizer {
     let caller = Arc::new(caller);
     Box::new(move |key, range_end| {
@@ -141,7 +144,8 @@ fn range_authorizer(caller: Caller) -> RangeAuthorizer {
         let caller = Arc::clone(&caller);
         async move {
             let result = caller.authorize_range(&key, &range_end).await.map(drop);
-            // A denial is a response here, not the status of the call.
+            // A denied watcher gets a response and the call does not fail, so the denial is audited
+            // here.
             if let (Err(error), Some(audit)) = (result, &caller.app.activity.audit) {
                 let mut notes = caller.call.notes();
                 notes.key = key;
@@ -160,7 +164,8 @@ fn end_signal(mut leader_watch: LeaderWatch, mut stopping: watch::Receiver<bool>
     async move {
         tokio::select! {
             () = leader_watch.lost() => Error::NoLeader.into(),
-            // An error means that the sender is gone, so the server stops, too.
+            // An error means that the sender was dropped, which also means that the server is
+            // stopping.
             _ = stopping.wait_for(|stopping| *stopping) => Error::Stopped.into(),
         }
     }
@@ -199,7 +204,7 @@ async fn export_stats(
     }
 }
 
-/// The service as the router needs it. Clones share its state.
+/// Adapts the Watch service to tonic's router. Clones share the service.
 #[derive(Clone)]
 pub(crate) struct WatchServer {
     service: Arc<WatchService>,
@@ -207,7 +212,7 @@ pub(crate) struct WatchServer {
 }
 
 impl WatchServer {
-    /// The service, without the conversions that the router needs.
+    /// Returns the underlying service, which the fast path calls without the router.
     pub(super) fn service(&self) -> Arc<WatchService> {
         Arc::clone(&self.service)
     }
@@ -224,7 +229,8 @@ impl NamedService for WatchServer {
     const NAME: &'static str = "etcdserverpb.Watch";
 }
 
-/// The only method, and where it leaves the body of its response.
+/// The handler of the Watch method, with the channel through which it returns the real response
+/// body.
 struct WatchMethod(Arc<WatchService>, Option<oneshot::Sender<Body>>);
 
 impl StreamingService<WatchRequest> for WatchMethod {
@@ -261,7 +267,7 @@ where
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
         if request.uri().path() != "/etcdserverpb.Watch/Watch" {
-            // The layer around all services adds the method's name to the text.
+            // `error_texts` replaces the empty message with one that names the method.
             return async { Ok(Status::unimplemented("").into_http()) }.boxed();
         }
         let (sender, mut body) = oneshot::channel();

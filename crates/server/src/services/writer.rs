@@ -1,4 +1,5 @@
-//! Turns the responses of a stream into bytes, in both ways of a call.
+//! Encodes the responses of a stream as bytes, both on the fast path and for calls that go through
+//! tonic.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
@@ -14,7 +15,7 @@ use crate::net::fast_path::{MessagePart, Progress, ReplyStream, message_header};
 /// Writes the responses of a stream as bytes, about one chunk at a time.
 struct Writer<S> {
     replies: S,
-    /// What is missing of the last part.
+    /// The encoded fields of the current message part that have not been written yet.
     rest: VecDeque<Bytes>,
 }
 

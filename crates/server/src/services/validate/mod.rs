@@ -72,13 +72,13 @@ pub(crate) fn delete_range(request: &DeleteRangeRequest) -> Result<(), Error> {
     if request.key.is_empty() { Err(Error::EmptyKey) } else { Ok(()) }
 }
 
-/// Most levels of nested transactions, the outermost included. Each level takes two levels of
-/// protobuf messages, and the decoder refuses more than a hundred. A command that members can log
-/// but not decode again would stop all of them.
+/// Maximum nesting depth of transactions, including the outermost. Each level takes two levels of
+/// protobuf messages, and the decoder refuses more than a hundred levels. A command that members
+/// can append to the log but cannot decode again would stop every member.
 const LEVELS_MAX: usize = 32;
 
-/// Checks a transaction: the number of nesting levels, the size of each, the operations in their
-/// order, and finally whether it would change a key twice.
+/// Checks a transaction: its nesting depth, the size of each level, each operation in order, and
+/// finally whether the transaction would change a key twice.
 ///
 /// # Errors
 /// `TooManyOps`, the errors of the single operations, `KeyNotFound` for an empty operation,
@@ -110,8 +110,8 @@ pub(crate) fn branches(request: &TxnRequest) -> impl Iterator<Item = &RequestOp>
     request.success.iter().chain(&request.failure)
 }
 
-/// Checks one nesting level. A nested transaction may use as many operations as the longest list of
-/// its parent leaves free, and one level less.
+/// Checks one nesting level. A nested transaction may use the part of `max_ops` that the longest
+/// list of its parent leaves unused, and may nest one level less deep.
 fn check_level(request: &TxnRequest, max_ops: usize, levels: usize) -> Result<(), Error> {
     let levels = levels.checked_sub(1).ok_or(Error::TooManyOps)?;
     let widest = request.compare.len().max(request.success.len()).max(request.failure.len());
@@ -142,10 +142,10 @@ struct ChangedKeys<'a> {
 
 /// Collects the keys that a branch changes and refuses a key that it changes twice.
 ///
-/// The order of the steps is etcd's, and it decides which overlaps are found. First come the
-/// deletes of this level, then the nested transactions one by one, each checked against the deletes
-/// known so far but not against its own, then the puts of this level. So the siblings [put k],
-/// [delete k] pass, while [delete k], [put k] do not.
+/// The steps run in etcd's order, which determines the overlaps that are detected. The deletes of
+/// this level come first. The nested transactions follow one by one, each checked against the
+/// deletes collected so far but not against its own deletes. The puts of this level come last. The
+/// nested siblings [put k], [delete k] therefore pass, while [delete k], [put k] do not.
 fn changed_keys(ops: &[RequestOp]) -> Result<ChangedKeys<'_>, Error> {
     let mut found = ChangedKeys::default();
     for op in ops {
@@ -179,7 +179,7 @@ fn merge_nested<'a>(
         add_put(found, key)?;
     }
     for key in otherwise.puts {
-        // If both branches put the key, it was already checked for the first one.
+        // If both branches put the key, the key was already checked for the first branch.
         if !then.puts.contains(key) {
             add_put(found, key)?;
         }
@@ -196,17 +196,18 @@ fn add_put<'a>(found: &mut ChangedKeys<'a>, key: &'a [u8]) -> Result<(), Error> 
     Ok(())
 }
 
-/// A union of half-open key intervals, kept disjoint so that a lookup needs only one of them.
+/// A union of half-open key intervals. The intervals are kept disjoint, so that a lookup examines
+/// only one interval.
 #[derive(Default)]
 struct KeyIntervals {
-    /// Start to exclusive end.
+    /// Maps the start of each interval to its exclusive end.
     by_start: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl KeyIntervals {
-    /// Adds the keys of a delete. As in etcd's check, the open end `\0` is compared like any other
-    /// key, and it is the smallest: the interval is empty, so such a delete never conflicts with a
-    /// put.
+    /// Adds the keys of a delete. As in etcd's check, the open range end `\0` is compared like any
+    /// other key, and is the smallest key. The interval is then empty, so such a delete never
+    /// conflicts with a put.
     fn insert(&mut self, request: &DeleteRangeRequest) {
         let start = request.key.to_vec();
         let end = if request.range_end.is_empty() {
@@ -223,8 +224,8 @@ impl KeyIntervals {
         if end <= start {
             return;
         }
-        // Each iteration merges one interval that touches the new one. The remaining ones are
-        // disjoint.
+        // Each iteration merges one stored interval that touches the new interval. The remaining
+        // intervals are disjoint from it.
         while let Some((key, value)) = self.by_start.range(..=end.clone()).next_back() {
             if *value < start {
                 break;

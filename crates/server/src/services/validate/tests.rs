@@ -160,14 +160,15 @@ fn harmless_overlaps_pass() {
         vec![get("a"), set("a"), get("a")],
         vec![set("c"), del("a", "c")],
         vec![nest(vec![set("a")], vec![set("a")])],
-        // The put comes first, and it is checked only against deletes known by then.
+        // The put comes first, so it is checked before the delete has been collected.
         vec![nest(vec![set("k")], vec![]), nest(vec![del("k", "")], vec![])],
         // Only one of the two branches of a nested transaction runs.
         vec![nest(vec![set("k")], vec![del("k", "")])],
         vec![nest(vec![del("k", "")], vec![set("k")])],
         // An inverted range deletes nothing.
         vec![set("b"), del("c", "a")],
-        // This check compares the open end like any other key, and it is the smallest.
+        // The check compares the open range end `\0` like any other key, which makes the range
+        // empty.
         vec![set("b"), del("a", "\0")],
     ];
     for (number, ops) in accepted.into_iter().enumerate() {
