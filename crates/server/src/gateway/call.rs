@@ -16,10 +16,10 @@ use crate::clients::remote::Remote;
 use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::HttpResponse;
 
-/// Compression flag and length, before each message.
+/// Length of the header that precedes each gRPC message: a compression flag and the message length.
 const FRAME_HEADER: usize = 5;
 
-/// Calls a method. The end of `requests` ends the stream of requests.
+/// Calls the gRPC method at `path`. The request stream of the call ends when `requests` ends.
 pub(super) async fn call(
     service: &GrpcService,
     path: &str,
@@ -45,13 +45,14 @@ pub(super) async fn call(
 fn framed(message: &Bytes) -> Bytes {
     let mut frame = BytesMut::with_capacity(FRAME_HEADER + message.len());
     frame.put_u8(0);
-    // A message is limited far below 4 GiB.
+    // The size limit of messages is far below 4 GiB, so the length always fits.
     frame.put_u32(u32::try_from(message.len()).unwrap_or(u32::MAX));
     frame.put_slice(message);
     frame.freeze()
 }
 
-/// Standard HTTP headers. Services see them with the prefix `grpcgateway-`. Source: grpc-gateway.
+/// The standard HTTP headers that are passed to the services, with the prefix `grpcgateway-`.
+/// Source: grpc-gateway.
 const PERMANENT_HEADERS: [&str; 24] = [
     "accept",
     "accept-charset",
@@ -79,7 +80,7 @@ const PERMANENT_HEADERS: [&str; 24] = [
     "warning",
 ];
 
-/// Prefix of the headers that a client wants to pass on as gRPC metadata.
+/// Prefix of the HTTP headers with which a client sets gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
 /// Converts the headers of an HTTP request to gRPC metadata.
@@ -156,7 +157,8 @@ fn canonical_header_name(name: &str) -> String {
     letters.collect()
 }
 
-/// Converts a timeout to gRPC's format, which allows eight digits. `None` = no timeout.
+/// Converts a timeout to gRPC's format, which allows eight digits. Returns `None` if the call has
+/// no timeout.
 fn timeout_of(value: &HeaderValue) -> Result<Option<HeaderValue>, Status> {
     let text = value.to_str().unwrap_or_default();
     let bad = || Status::invalid_argument(format!("invalid grpc-timeout: {text}"));

@@ -37,7 +37,8 @@ pub(crate) fn of_status(status: &Status) -> String {
     format!("{{{}}}", parts.join(","))
 }
 
-/// The error of a unary call. It repeats the message as `error`, where the clients of etcd 3.4 and 3.5 read it.
+/// Returns the JSON for the error of a unary call. The message is repeated in the field `error`,
+/// where clients of etcd 3.4 and 3.5 read it.
 pub(crate) fn of_failed_call(status: &Status) -> String {
     let json = of_status(status);
     match status.message() {
@@ -46,13 +47,14 @@ pub(crate) fn of_failed_call(status: &Status) -> String {
     }
 }
 
-/// One line of a stream: the JSON as field `name`, with the characters escaped that Go escapes for
-/// HTML.
+/// Formats one line of a streaming response: an object with `json` as its field `name`. The
+/// characters that Go escapes for HTML are escaped.
 pub(crate) fn line(name: &str, json: &str) -> String {
     line_part(Some(name), json, true)
 }
 
-/// A part of such a line. Only the first one has the name.
+/// Formats one part of a [`line()`]. Only the first part has a `name`, and the last part closes the
+/// line.
 pub(super) fn line_part(name: Option<&str>, json: &str, is_last: bool) -> String {
     let mut line = name.map_or_else(String::new, |name| format!("{{\"{name}\":"));
     for part in json.split_inclusive(['<', '>', '&', '\u{2028}', '\u{2029}']) {

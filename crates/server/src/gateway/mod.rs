@@ -3,8 +3,8 @@
 //! method that returns a stream. The gateway only converts between JSON and protobuf. Calls go to
 //! the gRPC services in this process, with all their checks, metrics and limits.
 //!
-//! `routes` has the paths; `values`, `read` and `json` convert messages; `call` calls the services;
-//! `socket` offers the same over WebSocket.
+//! `routes` maps paths to methods. `values`, `read` and `json` convert messages. `call` calls the
+//! services, and `socket` serves the same methods over WebSocket.
 
 mod call;
 pub(crate) mod json;
@@ -42,10 +42,11 @@ const ROOT: &str = "/v3/";
 /// The prefix that old clients use.
 const OLD_ROOT: &str = "/v3beta/";
 
-/// Most WebSocket connections at a time. The listener's connection limit does not include them.
+/// Maximum number of concurrent WebSocket connections. The listener's connection limit does not
+/// include WebSocket connections.
 const SOCKETS_MAX: usize = 1024;
 
-/// The chunks of a request body. Ends early if the client disconnects.
+/// The chunks of a request body. The stream ends early if the client disconnects.
 type BodyChunks = BoxStream<'static, Bytes>;
 
 /// The gateway of a member. Clones share its state.
@@ -55,8 +56,8 @@ pub(crate) struct Gateway {
     remote: Arc<Remote>,
     /// The gRPC services; `None` until the member can serve clients.
     grpc: watch::Receiver<Option<GrpcService>>,
-    /// Longest JSON value in a request. Base64 makes bytes a third longer, and field names take
-    /// space.
+    /// Maximum length of a JSON value in a request. The limit exceeds the protobuf limit, because
+    /// base64 makes bytes a third longer and field names take space.
     value_bytes_max: usize,
     sockets: Arc<Semaphore>,
 }
@@ -154,7 +155,7 @@ impl Gateway {
         let mut replies = Replies::new(route, response, Arc::clone(service.activity()), has_chunks);
         let Some(first) = replies.next().await? else { return Ok(CallResponse::Empty) };
         if !route.gives_stream && first.is_last {
-            // The status follows the message, so the call has not ended yet.
+            // The status of the call follows its only message, so the response is read to its end.
             while replies.next().await?.is_some() {}
             return Ok(CallResponse::Single(first));
         }
@@ -194,7 +195,8 @@ impl Gateway {
         response
     }
 
-    /// The whole response as lines, whether the method returns a stream or not.
+    /// Runs a call for a WebSocket, and returns its whole response as lines, whether or not the
+    /// method returns a stream.
     fn lines(self, route: &'static Route, headers: HeaderMap, chunks: BodyChunks) -> Texts {
         let response = async move { self.begin(route, &headers, chunks, true).await };
         stream::once(response)
@@ -212,13 +214,13 @@ fn one_line(text: Text) -> Texts {
     stream::iter([Ok(text)]).boxed()
 }
 
-/// How a call begins to answer.
+/// The form of a call's response, which is known once its first message has arrived.
 enum CallResponse {
-    /// It ended without a message.
+    /// The call ended without a message.
     Empty,
-    /// The only message, as JSON.
+    /// The only response message, as JSON.
     Single(Text),
-    /// All lines of the response, or the parts of its long message.
+    /// The lines of a streaming response, or the parts of a long unary response.
     Stream(Texts),
 }
 
@@ -227,7 +229,7 @@ struct RequestReader {
     route: &'static Route,
     chunks: BodyChunks,
     values: JsonSplitter,
-    /// Counts the memory of `values`.
+    /// The memory reservation for the buffer of `values`.
     reservation: Reservation,
     connection_budget: Arc<ConnectionBudget>,
 }
@@ -257,7 +259,8 @@ impl RequestReader {
         read::to_protobuf(&self.route.input, &value).map(Some)
     }
 
-    /// All messages. As in etcd, an unreadable message ends the requests, but not the call.
+    /// Returns all request messages as a stream. As in etcd, an unreadable message ends the request
+    /// stream, but not the call.
     fn messages(self) -> impl Stream<Item = Bytes> + Send + 'static {
         stream::unfold(self, |mut reader| async move {
             match reader.message().await {
@@ -279,8 +282,9 @@ fn malformed(fault: JsonError) -> Status {
     Status::new(code, fault.to_string())
 }
 
-/// The chunks of a request body, and a future that resolves if the client disconnects before the
-/// end of the body. A streaming response that has nothing to send would not notice that.
+/// Returns the chunks of a request body, and a future that resolves if the client disconnects
+/// before the end of the body. Without that future, a streaming response that has nothing to send
+/// would not notice the disconnect.
 fn body_chunks(body: tonic::body::Body) -> (BodyChunks, BoxFuture<'static, ()>) {
     let (disconnect_sender, disconnected) = oneshot::channel();
     let reading = (body.into_data_stream(), disconnect_sender);
@@ -302,8 +306,9 @@ fn body_chunks(body: tonic::body::Body) -> (BodyChunks, BoxFuture<'static, ()>) 
     (chunks.boxed(), disconnected.boxed())
 }
 
-/// Short frames let HTTP/2 notice that a slow client still reads. With `has_chunks`, the client would
-/// see the cuts.
+/// Splits the response texts into short frames, which let the HTTP/2 connection notice that a slow
+/// client is still reading. With `has_chunks`, the texts are not split, because each frame becomes
+/// an HTTP/1.1 chunk whose boundaries the client sees.
 fn frames(texts: Texts, has_chunks: bool) -> impl Stream<Item = Result<Frame<Bytes>, Status>> {
     let len_max = if has_chunks { usize::MAX } else { SMALL };
     let frames = texts.map_ok(move |text| {

@@ -1,8 +1,8 @@
 //! Parses JSON into messages, by protobuf's JSON mapping with the options that etcd sets for its
 //! gateway: field names as in the .proto files or in camel case, 64-bit integers as strings or
 //! numbers, enums by name or number, unknown fields ignored. `values` has already checked the
-//! grammar. prost-reflect's parser refuses requests that etcd serves, such as `"limit":"1.0"` in the golden
-//! script `gateway/errors`.
+//! grammar. prost-reflect's parser refuses requests that etcd serves, such as `"limit":"1.0"` in
+//! the golden script `gateway/errors`.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,8 @@ use prost_reflect::{
 };
 use tonic::Status;
 
-/// Most levels of nested messages. The services decode a hundred below the outermost one.
+/// Maximum nesting depth of messages. The services decode up to a hundred levels below the
+/// outermost message.
 const DEPTH_MAX: usize = 101;
 
 /// Parses one JSON value as the given message and returns the encoded message.
@@ -167,7 +168,7 @@ impl<'a> JsonParser<'a> {
         Ok(message)
     }
 
-    /// Parses the value of a field. `None` = an enum name that does not exist.
+    /// Parses the value of a field. Returns `None` for an enum name that does not exist.
     fn field(&mut self, field: &FieldDescriptor) -> Result<Option<Value>, String> {
         if field.cardinality() != Cardinality::Repeated {
             return self.single_value(field);
@@ -286,7 +287,7 @@ fn integer<T: TryFrom<i128>>(token: JsonToken<'_>, text: Option<String>) -> Opti
     T::try_from(parse_integer(token, text)?).ok()
 }
 
-/// `1.0` and `1e3` count as integers.
+/// Parses an integer from a JSON number or string. `1.0` and `1e3` count as integers.
 fn parse_integer(token: JsonToken<'_>, text: Option<String>) -> Option<i128> {
     let number = match &text {
         Some(text) => text.as_str(),
@@ -372,7 +373,7 @@ mod tests {
         assert_eq!(again("kv/txn", txn).as_deref(), Ok(shown));
     }
 
-    /// Cases that tests/scripts/gateway/errors does not record.
+    /// Covers the error cases that the golden script tests/scripts/gateway/errors does not record.
     #[test]
     fn what_is_not_the_message_is_refused_with_its_place() {
         for (text, expected) in [

@@ -1,5 +1,6 @@
-//! The response of a call as JSON, in parts that are made as the client reads. Where each part is a chunk
-//! of HTTP/1.1 or a frame of a WebSocket, a line is one part, as in etcd: clients parse each by itself.
+//! Converts the response of a call to JSON, in parts that are produced as the client reads. If each
+//! part becomes an HTTP/1.1 chunk or a WebSocket frame, a whole line is sent as one part, as in
+//! etcd, because clients parse each chunk or frame separately.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -24,15 +25,17 @@ use crate::clients::job::Job;
 use crate::clients::stalls::Stalls;
 use crate::net::listen::HttpResponse;
 
-/// A longer line comes in several chunks. Unit: bytes.
+/// Maximum size of a chunk. A longer line is sent in several chunks. Unit: bytes.
 const CHUNK_MAX: usize = 32 << 20;
-/// Less than a tick of the stalls.
+/// How often a response that waits for memory reports progress. The interval is shorter than the
+/// interval at which `Stalls` checks for slow readers.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// An error means that the response breaks off inside a value.
+/// The parts of a JSON response. An error means that the response is aborted in the middle of a
+/// value.
 pub(super) type Texts = BoxStream<'static, Result<Text, Status>>;
 
-/// Dropping it cancels the call.
+/// Reads the response of a gRPC call and converts it to JSON. Dropping this value cancels the call.
 pub(super) struct Replies {
     body: tonic::body::Body,
     transcoder: Transcoder,
@@ -44,7 +47,8 @@ pub(super) struct Replies {
     call: Arc<Call>,
     activity: Arc<Activity>,
     reservation: Reservation,
-    /// The memory of the last large chunk, until the client has taken it.
+    /// The memory reservation of the last large chunk. The reservation is released when that chunk
+    /// has been sent.
     last_chunk: Weak<Reservation>,
 }
 
@@ -71,25 +75,26 @@ impl Replies {
         }
     }
 
-    /// The next part; `None` when the call has ended successfully.
+    /// Returns the next part of the JSON response, or `None` when the call has ended successfully.
     pub(super) async fn next(&mut self) -> Result<Option<Text>, Status> {
         let begins_chunk = self.has_chunks && !self.is_inside_value;
         match self.next_part().await? {
             Some(first) if begins_chunk && first.json.len() >= SMALL => {
-                // Nothing of the line has been sent, so an error can take its place.
+                // No part of the line has been sent yet, so an error line can replace it.
                 self.join(first).await.map(Some).inspect_err(|_| self.is_inside_value = false)
             }
             other => Ok(other),
         }
     }
 
-    /// Adds the other parts of a line to its first one, unless it is too long for a chunk.
+    /// Appends the remaining parts of a line to its first part, unless the line is too long for one
+    /// chunk.
     async fn join(&mut self, mut line: Text) -> Result<Text, Status> {
         let left = self.transcoder.left();
         if left > CHUNK_MAX {
             return Ok(line);
         }
-        // Base64 adds a third, and names add more to short events.
+        // Base64 makes bytes a third longer, and field names add more than that to short events.
         let expected = CHUNK_MAX.min(line.json.len() + left + left / 2);
         let mut reservation = wait_for_memory(&self.call, expected, &self.last_chunk).await?;
         line.json.reserve_exact(expected.saturating_sub(line.json.len()));
@@ -141,7 +146,8 @@ impl Replies {
         }
     }
 
-    /// All further parts, and a line for the error if a stream fails between two messages.
+    /// Returns all remaining parts. If a streaming call fails between two messages, the last part
+    /// is a line with the error.
     pub(super) fn rest(self) -> Texts {
         let call = Arc::clone(&self.call);
         let activity = Arc::clone(&self.activity);
@@ -160,8 +166,9 @@ impl Replies {
             return texts.boxed();
         }
         drop(notes);
-        // HTTP/1 does not poll a blocked response, so only a task can let go of its revision, or of
-        // events that it shares with other streams.
+        // hyper's HTTP/1 server does not poll a blocked response. Only a separate task can
+        // therefore release the response's pinned revision, or the events that the response shares
+        // with other streams.
         let (sender, parts) = mpsc::channel(1);
         let pump = Job::spawn(pump(texts.boxed(), sender, call, activity));
         let end =
@@ -170,7 +177,9 @@ impl Replies {
     }
 }
 
-/// A client that has taken its last chunk is not silent meanwhile: it waits for this member.
+/// Waits until `bytes` of memory are reserved. Once the last chunk has been sent, the client is
+/// waiting for this member, so this function reports progress to keep the client from counting as
+/// stalled.
 async fn wait_for_memory(
     call: &Call,
     bytes: usize,

@@ -1,6 +1,6 @@
-//! The paths of the JSON gateway: each names one method of etcd's services. The descriptors provide
-//! the message types and tell whether a method streams, so a method needs no other gateway code
-//! than its path here.
+//! The paths of the JSON gateway, each of which names one method of etcd's services. The protobuf
+//! descriptors provide the message types and specify whether a method streams, so a method needs no
+//! gateway code other than its path here.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -8,7 +8,8 @@ use std::sync::LazyLock;
 use kelson_api::ETCD_DESCRIPTORS;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 
-/// Path without `/v3/`, service, method. Source: etcd 3.7, where RangeStream has no path.
+/// Each entry has a path without `/v3/`, a service and a method. Source: etcd 3.7, where
+/// RangeStream has no path.
 const PATHS: &[(&str, &str, &str)] = &[
     ("kv/range", "etcdserverpb.KV", "Range"),
     ("kv/put", "etcdserverpb.KV", "Put"),
@@ -63,17 +64,18 @@ const PATHS: &[(&str, &str, &str)] = &[
     ("election/resign", "v3electionpb.Election", "Resign"),
 ];
 
-/// A method that has a path.
+/// A gRPC method that the gateway serves.
 pub(crate) struct Route {
-    /// Its path in gRPC, `/service/method`.
+    /// The method's gRPC path, `/service/method`.
     pub(crate) grpc_path: String,
     pub(crate) input: MessageDescriptor,
     pub(crate) output: MessageDescriptor,
-    /// The request body may hold several messages.
+    /// Whether the request body may hold several messages.
     pub(crate) takes_stream: bool,
-    /// The response has one line per message.
+    /// Whether the response is a stream, with one line per message.
     pub(crate) gives_stream: bool,
-    /// A call may wait for long, and must end when its client has gone.
+    /// Whether a call may wait for a long time, and must therefore be canceled when its client
+    /// disconnects.
     pub(crate) waits: bool,
 }
 

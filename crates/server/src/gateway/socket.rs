@@ -1,6 +1,7 @@
 //! The JSON gateway over WebSocket: each message from the client is a chunk of the request body,
-//! and each line of the response is one text message in one frame. This is for browsers, which can neither send
-//! a body in chunks nor set headers: the auth token comes as a subprotocol or in a cookie.
+//! and each line of the response is one text message in one frame. This is for browsers, which can
+//! neither send a body in chunks nor set headers: the auth token comes as a subprotocol or in a
+//! cookie.
 
 use std::sync::Arc;
 
@@ -23,8 +24,9 @@ use super::{BodyChunks, Texts};
 use crate::clients::budget::CHUNK;
 use crate::net::listen::HttpResponse;
 
-/// Messages that may wait for the service to read them; beyond that, the client has to wait. Only
-/// one, because each may be as long as a whole request.
+/// Maximum number of messages that are queued for the service. When the queue is full, the client
+/// has to wait. The queue holds only one message, because each message may be as long as a whole
+/// request.
 const WAITING_MAX: usize = 1;
 
 /// Whether a request asks for a WebSocket connection.
@@ -66,8 +68,8 @@ pub(super) fn accept<B>(request: &Request<B>) -> Result<(HttpResponse, HeaderMap
     Ok((response, forwarded_headers(headers, protocol)))
 }
 
-/// The few headers that a request over WebSocket keeps, and the auth token from where a browser can
-/// put it.
+/// Returns the headers that are forwarded from a WebSocket handshake: `Origin`, `Referer`, and the
+/// auth token from a cookie or a subprotocol.
 fn forwarded_headers(headers: &HeaderMap, protocol: Option<&str>) -> HeaderMap {
     let mut kept = HeaderMap::new();
     for name in [header::ORIGIN, header::REFERER] {
@@ -92,8 +94,8 @@ fn cookie(headers: &HeaderMap, name: &str) -> Option<String> {
 }
 
 /// Serves a connection after its upgrade to WebSocket. `serve` turns the chunks of the request into
-/// the lines of the response. Returns when the client disconnects, the response ends, or others need
-/// its memory.
+/// the lines of the response. Returns when the client disconnects, when the response ends, or when
+/// `closing` signals that other connections need the memory.
 pub(super) async fn run<F>(
     mut request: Request<tonic::body::Body>,
     message_bytes_max: usize,
@@ -120,13 +122,13 @@ pub(super) async fn run<F>(
     let relay = async {
         let mut is_first = true;
         loop {
-            // If the service reads no more requests, its response may still go on.
+            // The response may continue even after the service has stopped reading requests.
             let reading = async { (chunks.reserve().await.ok(), socket.next().await) };
             tokio::select! {
                 (room, message) = reading => {
                     let message = message?.ok()?;
                     if let (Some(room), Message::Text(_) | Message::Binary(_)) = (room, &message) {
-                        // The end of the line keeps this JSON value apart from the next one.
+                        // The newline separates this JSON value from the next value.
                         room.send([&message.into_data()[..], b"\n"].concat().into());
                     }
                 }
@@ -146,13 +148,14 @@ pub(super) async fn run<F>(
     }
 }
 
-/// Writes past tungstenite, which would copy the text and keep a buffer of that size. `None` if the client is gone.
+/// Writes a frame to the underlying stream, bypassing tungstenite, which would copy the text and
+/// keep a buffer of that size. Returns `None` if the client has disconnected.
 async fn write_frame(
     socket: &mut WebSocketStream<TokioIo<Upgraded>>,
     part: &Text,
     is_first: bool,
 ) -> Option<()> {
-    // The answer to a ping may be half written.
+    // tungstenite may have written only part of a pong frame, which must be completed first.
     socket.flush().await.ok()?;
     let text = part.json.trim_end_matches('\n').as_bytes();
     let opcode = OpCode::Data(if is_first { Data::Text } else { Data::Continue });

@@ -1,5 +1,6 @@
-//! Converts the messages of a response to JSON as their bytes arrive. A long message is taken field by field,
-//! so the memory depends on its longest value and not on its size.
+//! Converts the messages of a response to JSON as their bytes arrive. A long message is converted
+//! field by field, so the memory use depends on the message's longest value and not on its total
+//! size.
 
 use bytes::{Buf, BytesMut};
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -14,7 +15,7 @@ use crate::net::fast_path::MESSAGE_HEADER;
 pub(super) struct Text {
     pub(super) json: String,
     pub(super) is_last: bool,
-    /// Counts a long text until it is sent.
+    /// The memory reservation for a long text, which is held until the text is sent.
     pub(super) reservation: Option<std::sync::Arc<Reservation>>,
 }
 
@@ -32,22 +33,23 @@ impl AsRef<[u8]> for Text {
 
 pub(super) struct Transcoder {
     message: MessageDescriptor,
-    /// What has arrived and is not converted yet.
+    /// The protobuf bytes that have arrived and are not converted yet.
     pub(super) bytes: BytesMut,
     json: String,
-    /// The messages that have begun, the outermost first.
+    /// The nested messages whose conversion has begun but not ended, the outermost first.
     open: Vec<Object>,
 }
 
 struct Object {
     message: MessageDescriptor,
-    /// Bytes of the fields that have not begun.
+    /// The total length of this message's fields whose conversion has not begun.
     left: usize,
     last_field: Option<FieldDescriptor>,
 }
 
 impl Object {
-    /// Writes what stands between the last value and one of `next`, or the end.
+    /// Writes the JSON punctuation and the field name that precede a value of the field `next`. If
+    /// `next` is `None`, this method closes the object.
     fn separate(&mut self, next: Option<FieldDescriptor>, json: &mut String) {
         let last = std::mem::replace(&mut self.last_field, next.clone());
         if last.as_ref().is_some_and(FieldDescriptor::is_list) {
@@ -68,7 +70,7 @@ impl Transcoder {
         Self { message, bytes: BytesMut::new(), json: String::new(), open: Vec::new() }
     }
 
-    /// The next part; `None` if that needs more bytes.
+    /// Returns the next part of the JSON text, or `None` if more bytes must arrive first.
     pub(super) fn next(&mut self) -> Result<Option<Text>, Status> {
         if self.open.is_empty() {
             let Some(mut len) = self.bytes.get(1..MESSAGE_HEADER) else { return Ok(None) };
@@ -108,7 +110,8 @@ impl Transcoder {
         self.open.push(Object { message, left, last_field: None });
     }
 
-    /// Converts or enters one field, or ends a message. Returns false if that needs more bytes.
+    /// Converts one field, begins a long nested message, or ends the current message. Returns false
+    /// if more bytes must arrive first.
     fn step(&mut self) -> Result<bool, Status> {
         let malformed = || Status::internal("an answer cannot be shown as JSON");
         let object = self.open.last_mut().ok_or_else(malformed)?;
@@ -141,7 +144,8 @@ impl Transcoder {
     }
 }
 
-/// The number of the first field, the bytes before its content, and the length of that.
+/// Parses the start of the first protobuf field in `bytes`. Returns the field number, the length of
+/// the field's header, and the length of its content. A varint value counts as part of the header.
 fn field_start(bytes: &[u8]) -> Option<(u32, usize, usize)> {
     let mut rest = bytes;
     let (number, kind) = decode_key(&mut rest).ok()?;

@@ -1,30 +1,30 @@
 //! Splits a stream of bytes into JSON values and checks their grammar. The error texts are those of
-//! Go's JSON decoder, because etcd's clients see them: with serde_json, the golden script `gateway/errors`
-//! fails. `read` parses the values. A value above the size limit is refused.
+//! Go's JSON decoder, because etcd's clients see them: with serde_json, the golden script
+//! `gateway/errors` fails. `read` parses the values. A value above the size limit is refused.
 
 use bytes::{Bytes, BytesMut};
 
 /// Most levels of nested arrays and objects. Source: Go's JSON decoder.
 const DEPTH_MAX: usize = 10_000;
 
-/// Why there is no further value.
+/// The reason why the next JSON value cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum JsonError {
-    /// A byte that the grammar does not allow there.
+    /// The input has a byte that the grammar does not allow at its position.
     #[error("invalid character {} {}", quoted(*.byte), .context)]
     Byte {
-        /// The byte.
+        /// The unexpected byte.
         byte: u8,
-        /// Where it is, in Go's words.
+        /// The position in the grammar, as Go's error message describes it.
         context: &'static str,
     },
     /// The stream ends within a value.
     #[error("unexpected EOF")]
     Truncated,
-    /// More than [`DEPTH_MAX`] levels.
+    /// The value is nested more than [`DEPTH_MAX`] levels deep.
     #[error("exceeded max depth")]
     TooDeep,
-    /// More bytes than the limit.
+    /// The value is longer than the limit. The fields are the buffered length and the limit.
     #[error("grpc: received message larger than max ({0} vs. {1})")]
     TooLarge(usize, usize),
 }
@@ -43,7 +43,8 @@ fn quoted(byte: u8) -> String {
         0x0c => r"'\f'".to_owned(),
         b'\r' => r"'\r'".to_owned(),
         0..0x20 | 0x7f => format!("'\\x{byte:02x}'"),
-        // Go takes the byte for a Latin-1 character and shows unprintable ones by number.
+        // Go interprets the byte as a Latin-1 character, and shows unprintable characters by their
+        // number.
         0x80..=0xa0 | 0xad => format!("'\\u{byte:04x}'"),
         _ => format!("'{}'", char::from(byte)),
     }
@@ -63,13 +64,13 @@ enum Next {
     CommaOrEnd,
     InString,
     Escape,
-    /// This many more hexadecimal digits.
+    /// This many more hexadecimal digits of a `\u` escape must follow.
     Hex(u8),
     /// The rest of `true`, `false` or `null`, and how many bytes of the word were read.
     Literal(&'static [u8], usize),
-    /// After a minus sign.
+    /// A digit must follow, because the previous byte was a minus sign.
     Minus,
-    /// After a leading zero: no digit may follow.
+    /// No digit may follow, because the previous byte was a leading zero.
     Zero,
     Digits,
     Point,
@@ -113,7 +114,7 @@ impl JsonSplitter {
         }
     }
 
-    /// Memory of the buffer in which the next value arrives.
+    /// Returns the memory that the input buffer occupies, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.bytes.capacity()
     }
@@ -123,7 +124,7 @@ impl JsonSplitter {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// The next complete value; `None` if it needs more bytes.
+    /// Returns the next complete value, or `None` if more bytes must arrive first.
     ///
     /// # Errors
     /// The next bytes are not a JSON value. Nothing further can be read from the stream.
@@ -175,7 +176,8 @@ impl JsonSplitter {
     fn take_value(&mut self) -> Bytes {
         let value = self.bytes.split_to(self.checked).freeze();
         if self.bytes.len() < value.len() {
-            // A stream does not keep the buffer of its longest value.
+            // The remaining bytes are copied, so that the stream does not keep the buffer of its
+            // longest value.
             self.bytes = BytesMut::from(&self.bytes[..]);
         }
         self.checked = 0;
@@ -204,7 +206,7 @@ impl JsonSplitter {
         }
     }
 
-    /// Checks one byte of a value. Returns whether it is the last one.
+    /// Checks one byte of a value. Returns whether that byte completes the outermost value.
     fn step(&mut self, byte: u8) -> Result<bool, JsonError> {
         if self.is_number_over(byte) {
             self.next = Next::CommaOrEnd;
@@ -391,7 +393,7 @@ mod tests {
         assert_eq!(cut(b" \n", 1), (vec![], None));
     }
 
-    /// Recorded from etcd 3.7.3.
+    /// The expected error texts were recorded from etcd 3.7.3.
     #[test]
     fn faults_read_as_in_go() {
         for (text, expected) in [
