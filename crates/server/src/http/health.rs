@@ -24,14 +24,16 @@ pub(super) enum HealthCheck {
     SerializableRead,
     LinearizableRead,
     NonLearner,
-    /// etcd has no such check, so `/readyz` lists it only when it fails.
+    /// Fails if the disk has stalled. etcd has no such check, so `/readyz` lists this check only
+    /// when it fails.
     DiskStall,
 }
 
-/// After a stall of this length, a member no longer counts as one on which a quorum can rely.
+/// After a disk stall of this length, the member is reported as unhealthy, because a quorum cannot
+/// rely on it.
 const STALL_MAX: Duration = Duration::from_secs(5);
 
-/// What a check reports of a new member that cannot vote yet.
+/// The reason that a check reports for a new member that cannot vote yet.
 const AWAITS_VOTE: &str = "the member has no vote yet: it has still to catch up";
 
 const LIVE: [HealthCheck; 1] = [HealthCheck::SerializableRead];
@@ -93,7 +95,7 @@ pub(super) async fn report<B>(
         }
         let result = match state.app.get() {
             Some(app) => check.run(state, app).await,
-            // A restart would only begin the wait again.
+            // A member on standby counts as live, because a restart would only make it wait again.
             None if kind == "livez" && state.standby().is_some() => Ok(()),
             None => Err(STARTING.to_owned()),
         };
@@ -159,7 +161,8 @@ impl HealthCheck {
     }
 }
 
-/// Such a member still serves, but a restart of another one may stop all writes.
+/// Fails if the disk has stalled for [`STALL_MAX`] or longer. Such a member still serves requests,
+/// but restarting another member may then stop all writes.
 fn check_disk(app: &App) -> Result<(), String> {
     match app.node.failover_state().disk_stall {
         stall if stall < STALL_MAX => Ok(()),
@@ -179,7 +182,8 @@ async fn read(state: &HttpState, app: &App, serializable: bool) -> Result<(), St
             Ok(Err(error)) => return Err(error.to_string()),
             Err(_) => return Err("etcdserver: request timed out".to_owned()),
         }
-        // A client is answered only after the member has checked its data and published its name.
+        // Clients are served only after the member has checked its data and published its name, so
+        // this check waits for the same moment.
         if !matches!(tokio::time::timeout_at(deadline, state.gateway.service()).await, Ok(Ok(_))) {
             return Err(STARTING.to_owned());
         }
@@ -232,8 +236,8 @@ async fn healthy(
     if !is_serializable && status.leader.is_none() {
         return Err("RAFT NO LEADER".to_owned());
     }
-    // A rolling replacement stops the next member once the new one is healthy, and then needs its
-    // vote.
+    // A member without a vote is unhealthy: a rolling replacement stops the next member once the
+    // new member is healthy, and then needs the new member's vote.
     if !is_serializable && status.awaits_vote {
         return Err(AWAITS_VOTE.to_owned());
     }

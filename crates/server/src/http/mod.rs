@@ -1,6 +1,6 @@
-//! The plain HTTP endpoints beside gRPC: health checks, versions, metrics, and the few paths of the
-//! peer port that tools use. Paths, bodies and status codes are those of etcd. Only those for members of
-//! etcd change state.
+//! The plain HTTP endpoints that are served alongside gRPC: health checks, versions, metrics, and
+//! the few paths of the peer port that tools use. Paths, bodies and status codes match etcd's.
+//! Apart from the JSON gateway, only the paths that etcd members call change any state.
 
 mod health;
 mod path;
@@ -30,7 +30,8 @@ use crate::net::plain_http::{
 };
 use crate::scrape::{self, Sources};
 
-/// Why the gateway refuses a client whose certificate names a user. Source: etcd.
+/// The error text with which the gateway refuses a client whose certificate names a user. Source:
+/// etcd.
 const NAME_IS_IGNORED: &str = "CommonName of client sending a request against gateway will be ignored \
                                and not used as expected";
 
@@ -41,7 +42,7 @@ pub(crate) struct HttpService {
 }
 
 struct HttpState {
-    /// Set once the member runs. Health checks fail until then.
+    /// The running member, which is set once the member has started. Health checks fail until then.
     app: Arc<OnceLock<App>>,
     metrics: Arc<Metrics>,
     gates: FeatureGates,
@@ -53,17 +54,19 @@ struct HttpState {
     cors: Vec<String>,
     host_whitelist: Vec<String>,
     status: status::StatusPage,
-    /// Set once the member runs.
+    /// The handlers for the peer paths that etcd members call. This field is set once the member
+    /// has started.
     etcd_paths: OnceLock<EtcdPaths>,
-    /// Set once the member runs.
+    /// The sources of the metrics that are read at scrape time. This field is set once the member
+    /// has started.
     sources: OnceLock<Sources>,
-    /// Why the start waits, while it does.
+    /// The reason why the member's startup is on standby, for as long as it is.
     standby: OnceLock<watch::Receiver<Option<Standby>>>,
 }
 
 impl HttpService {
-    /// Creates the handlers. `app` receives the member once it runs; `gateway` leads to its
-    /// services.
+    /// Creates the handlers. `app` is set once the member has started, and `gateway` calls the
+    /// member's gRPC services.
     #[must_use]
     pub(crate) fn new(
         config: &Config,
@@ -89,7 +92,7 @@ impl HttpService {
         }
     }
 
-    /// Lets probes and metrics follow a start that waits.
+    /// Lets health checks and metrics report that the member's startup is on standby.
     pub(crate) fn with_standby(self, standby: watch::Receiver<Option<Standby>>) -> Self {
         self.state.standby.get_or_init(|| standby);
         self
@@ -134,7 +137,8 @@ impl HttpService {
             return wrong_host();
         }
         if is_tls && state.relies_on_certificate(&request) {
-            // As in etcd, this check comes first: it refuses even CORS preflight requests.
+            // As in etcd, the certificate check comes first, so even CORS preflight requests are
+            // refused.
             return error(StatusCode::BAD_REQUEST, NAME_IS_IGNORED);
         }
         let allowed = state.allowed_origin(&request);
@@ -192,8 +196,9 @@ impl HttpState {
             return method_not_allowed();
         }
         let cluster = self.app.get().and_then(|app| app.reader.cluster_version());
-        // An etcd that leads raises the cluster version to the least one that its peers tell. The old binary
-        // of this member would not start after that.
+        // During the rollback window, peers are given the cluster version as this server's version.
+        // An etcd leader raises the cluster version to the lowest version that its peers report,
+        // and this member's old etcd binary would not start after that.
         let server = match self.app.get().filter(|_| is_peer) {
             None if is_peer => {
                 return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
@@ -206,7 +211,7 @@ impl HttpState {
         let server = server.as_deref().unwrap_or(ETCD_VERSION);
         let storage = cluster.clone().unwrap_or_else(|| "unknown".to_owned());
         let cluster = cluster.unwrap_or_else(|| "not_decided".to_owned());
-        // Written by hand to keep etcd's order of fields.
+        // The JSON is formatted by hand to keep etcd's order of fields.
         let text = format!(
             "{{\"etcdserver\":\"{server}\",\"etcdcluster\":\"{cluster}\",\
              \"storage\":\"{storage}\"}}"
@@ -252,13 +257,14 @@ impl HttpState {
         response
     }
 
-    /// The few variables that apply to this server. `memstats` describes Go's memory and stays
-    /// empty.
+    /// Answers `/debug/vars` with the few variables that apply to this server. `memstats` describes
+    /// Go's memory and stays empty.
     fn debug_vars(&self, method: &Method) -> HttpResponse {
         if method != Method::GET {
             return method_not_allowed();
         }
-        // The arguments have names and addresses, and etcd answers no client before it is ready.
+        // The command line contains names and addresses, and etcd does not answer any client before
+        // it is ready.
         if !self.gateway.is_ready() {
             return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
         }
@@ -284,8 +290,8 @@ impl HttpState {
         with_type("application/json; charset=utf-8", format!("{variables}\n"))
     }
 
-    /// The value of the CORS header that allows an origin: `*` for all, or the request's own origin
-    /// if `--cors` lists it. `None` if it does not.
+    /// Returns the value of `Access-Control-Allow-Origin`: `*` if all origins are allowed, or the
+    /// request's origin if `--cors` lists it. Returns `None` if the origin is not allowed.
     fn allowed_origin<B>(&self, request: &Request<B>) -> Option<HeaderValue> {
         if self.cors.is_empty() || self.cors.iter().any(|known| known == "*") {
             return Some(HeaderValue::from_static("*"));
@@ -295,8 +301,8 @@ impl HttpState {
         self.cors.iter().any(|known| known == text).then(|| origin.clone())
     }
 
-    /// Whether the request relies on its client certificate for login. The gateway does not support
-    /// that: it identifies users by tokens only.
+    /// Returns whether the request relies on its client certificate to log in through the gateway.
+    /// The gateway does not support such logins, because it identifies users by tokens only.
     fn relies_on_certificate<B>(&self, request: &Request<B>) -> bool {
         let is_gateway = Gateway::below_root(request.uri().path()).is_some();
         let name = request.extensions().get::<ClientCommonName>();
@@ -336,7 +342,7 @@ fn add_cors(response: &mut HttpResponse, origin: HeaderValue) {
     );
 }
 
-/// Whether the client takes a compressed response.
+/// Returns whether the client accepts a gzip-compressed response.
 fn accepts_gzip(headers: &HeaderMap) -> bool {
     let texts =
         headers.get_all(header::ACCEPT_ENCODING).iter().filter_map(|text| text.to_str().ok());

@@ -1,4 +1,5 @@
-//! Takes a path as Go's HTTP server does. Clients that join an endpoint and a path often get two slashes.
+//! Normalizes request paths as Go's HTTP server does. Clients that join an endpoint and a path
+//! often produce two slashes in a row.
 
 use http::header::{self, HeaderValue};
 use http::uri::PathAndQuery;
@@ -7,7 +8,8 @@ use http::{Request, Uri};
 use super::redirect;
 use crate::net::listen::HttpResponse;
 
-/// Returns a redirection if the path has empty segments or dots. Otherwise it unescapes the letters in it.
+/// Returns a redirect if the path has empty, `.` or `..` segments. Otherwise, decodes the
+/// percent-encoded letters in the request's path and returns `None`.
 pub(super) fn normalize<B>(request: &mut Request<B>) -> Option<HttpResponse> {
     let path = request.uri().path();
     if !path.starts_with('/') || !(path.contains("//") || path.contains("/.") || path.contains('%'))
@@ -17,7 +19,8 @@ pub(super) fn normalize<B>(request: &mut Request<B>) -> Option<HttpResponse> {
     let query = request.uri().query().map_or_else(String::new, |query| format!("?{query}"));
     let clean = cleaned(path);
     if clean != path {
-        // A browser would take `/\` for the beginning of another host.
+        // Backslashes are escaped, because a browser would interpret `/\` as the beginning of a
+        // host name.
         let to = HeaderValue::try_from(clean.replace('\\', "%5C") + &query).ok()?;
         let mut response = redirect("/");
         response.headers_mut().insert(header::LOCATION, to);
@@ -42,7 +45,8 @@ fn cleaned(path: &str) -> String {
     format!("/{}", segments.join("/"))
 }
 
-/// A segment is unescaped only if that gives letters, digits, `_` and `-`, so that the segments stay the same.
+/// Decodes the percent escapes in a path. A segment is decoded only if the result consists of
+/// letters, digits, `_` and `-`, so that decoding cannot change the structure of the path.
 fn unescaped(path: &str) -> String {
     let segments = path.split('/').map(|segment| {
         let plain = percent_encoding::percent_decode_str(segment).decode_utf8_lossy();
