@@ -70,25 +70,26 @@ impl Authenticator {
         }
     }
 
-    /// The service with which other members look up tokens.
+    /// Returns the peer service through which other members look up tokens.
     pub(crate) fn peer_service(self: &Arc<Self>) -> TokensServer<TokenService> {
         let this = Arc::clone(self);
         peer_tokens::server(&self.node, &self.reader, Arc::new(move || this.now()))
     }
 
-    /// Milliseconds since this value was created; never goes back.
+    /// Returns the milliseconds since this authenticator was created. The value never decreases.
     fn now(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// The user of a token.
+    /// Returns the user to whom a token belongs, or an error if the token is not valid.
     pub(crate) async fn recognize(&self, token: &str) -> Result<AuthInfo, Error> {
         let user = match &self.token_provider {
             TokenProvider::Disabled => None,
             TokenProvider::Simple => self.recognize_simple(token).await?,
             TokenProvider::Jwt(jwt) => {
                 let auth_info = jwt.verify(token, now_unix())?;
-                // A member that is behind may not know the user or its rights yet.
+                // A member that is behind may not have applied the user or the user's permissions
+                // yet.
                 if auth_info.auth_revision > self.reader.auth_revision() {
                     self.node.read_barrier().await?;
                 }
@@ -102,10 +103,12 @@ impl Authenticator {
     /// The user of a simple token; `None` if the token is not valid.
     ///
     /// # Errors
-    /// Those of a read barrier: without one, this member cannot tell whether the token is valid.
+    /// The errors of a read barrier, without which this member cannot determine whether the token
+    /// is valid.
     async fn recognize_simple(&self, token: &str) -> Result<Option<String>, Error> {
         let Some(index) = index_in(token) else { return Ok(None) };
-        // Read this before the lookup, which would otherwise miss a login applied in between.
+        // The applied index is read before the lookup. In the other order, a login that is applied
+        // between the two steps would be missed.
         let applied = self.reader.applied().index;
         let look_up = || StoreMaintenance::of(&self.reader).use_token(token, self.now());
         let mut user = look_up();
@@ -137,24 +140,24 @@ impl Authenticator {
     }
 }
 
-/// A token that no client has yet.
+/// A token that was just created and has not been returned to a client yet.
 pub(crate) enum NewToken {
     Signed(String),
-    /// It is valid once this command is applied.
+    /// A simple token, which becomes valid once this login command is applied.
     Simple(Login),
 }
 
 /// How a request identifies its user.
 #[derive(Debug, Default)]
 pub(crate) struct Credentials {
-    /// The token, whatever its kind.
+    /// The auth token of the request, which may be a simple token or a JWT.
     pub(crate) token: Option<String>,
-    /// The common name in the certificate.
+    /// The common name in the client's certificate.
     pub(crate) common_name: Option<String>,
 }
 
 impl Credentials {
-    /// Takes the header with a given name from `header`.
+    /// Reads the credentials of a request. `header` looks up a request header by name.
     pub(crate) fn read<'a>(
         header: impl Fn(&str) -> Option<&'a [u8]>,
         common_name: Option<&str>,
@@ -170,14 +173,15 @@ impl Credentials {
     }
 }
 
-/// The log index in a simple token. A member that has applied the log up to it knows the token.
+/// Returns the log index in a simple token. A member that has applied the log up to that index has
+/// the token.
 pub(crate) fn index_in(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
     let is_number = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| index.parse().ok())?
 }
 
-/// Unit: seconds since 1970.
+/// Returns the current Unix time in seconds.
 fn now_unix() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
@@ -206,12 +210,13 @@ mod tests {
 
     use super::*;
 
-    /// Without a read barrier, this member cannot know whether another one has issued the token.
+    /// Without a read barrier, a member cannot determine whether another member has issued the
+    /// token.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_token_that_cannot_be_looked_up_is_not_called_invalid() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut config = NodeConfig::with_defaults(dir.path());
-        // This member is never reached, so there is no quorum.
+        // The second member is unreachable, so there is no quorum.
         config.initial_cluster.push(("other".to_owned(), vec!["http://other:2380".to_owned()]));
         config.connect = Arc::new(|_: String| {
             let refused: std::io::Result<Box<dyn PeerIo>> =
@@ -220,7 +225,7 @@ mod tests {
         });
         let (node, reader, _) = kelson_member::start(config).await.expect("the member starts");
         let authenticator = Authenticator::new(node.clone(), reader);
-        // After this, a read barrier fails at once instead of after its timeout.
+        // After the shutdown, a read barrier fails immediately instead of after its timeout.
         node.shutdown().await;
         assert_eq!(authenticator.recognize("word.1000").await, Err(Error::Stopped));
         assert_eq!(authenticator.recognize("word").await, Err(Error::InvalidAuthToken));

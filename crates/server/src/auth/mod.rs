@@ -1,5 +1,5 @@
-//! Finds out who makes a request. `authenticator` knows users by their tokens and client
-//! certificates.
+//! Identifies the user who makes a request. `authenticator` identifies users by their tokens and
+//! client certificates.
 
 pub(crate) mod authenticator;
 mod peer_tokens;

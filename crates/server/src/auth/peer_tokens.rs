@@ -1,5 +1,6 @@
-//! Simple tokens come from the log. A member that has skipped entries by installing a snapshot asks the
-//! other members for the tokens of those entries.
+//! Fetches simple tokens from other members. A member normally gets simple tokens by applying log
+//! entries, so a member that has skipped entries by installing a snapshot asks the other members
+//! for the tokens of those entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +15,13 @@ use kelson_raft::Node;
 use kelson_storage::{Reader, StoreMaintenance};
 use tonic::{Request, Response, Status};
 
-/// Longest wait for a member.
+/// Timeout of a token lookup on another member.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The clock of tokens. Unit: milliseconds.
+/// The clock by which tokens expire. Unit: milliseconds.
 type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// Answers the other members.
+/// Answers the token lookups of other members.
 pub(crate) struct TokenService {
     node: Node,
     maintenance: StoreMaintenance,
@@ -48,11 +49,13 @@ impl Tokens for TokenService {
     }
 }
 
-/// Adds a token to those of this member if another one knows it.
+/// Asks the other members for a token, and adds the token to this member's tokens if any of them
+/// has it.
 ///
 /// # Errors
-/// `Timeout` if there are members to ask, and none can tell. One that is down for good must not keep
-/// clients from learning that their tokens have expired, so a single "no" is an answer.
+/// `Timeout` if there are members to ask, and none of them gives a usable answer. A member that is
+/// permanently down must not keep clients from learning that their tokens have expired, so one
+/// reply that the token is unknown is sufficient.
 pub(super) async fn fetch(node: &Node, reader: &Reader, token: &str) -> Result<(), Error> {
     let own = node.status().member_id;
     let members = reader.members().into_iter().map(|member| member.id);
@@ -72,7 +75,7 @@ pub(super) async fn fetch(node: &Node, reader: &Reader, token: &str) -> Result<(
     if is_answered { Ok(()) } else { Err(Error::Timeout) }
 }
 
-/// `None` if the member does not answer.
+/// Looks up a token on one member. Returns `None` if the member does not answer.
 async fn ask(node: &Node, member: u64, token: &str) -> Option<TokenReply> {
     let mut client = TokensClient::new(node.peer_channel(member));
     let request = TokenRequest { token: token.to_owned() };
