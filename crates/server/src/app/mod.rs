@@ -1,6 +1,6 @@
-//! The context that every service and task receives: the member, read access to its
-//! store, the limits and the metrics. Clones share the same state, and nothing here changes after
-//! startup. The state of a feature does not belong here: `serve` passes it to the modules that need it.
+//! The context that every service and task receives: the member, read access to its store, the
+//! limits and the metrics. Clones share the same state, and nothing here changes after startup. The
+//! state of a feature does not belong here: `serve` passes it to the modules that need it.
 
 mod header;
 
@@ -38,7 +38,7 @@ pub(crate) struct App {
     pub stopping: watch::Receiver<bool>,
     /// Bytes exchanged with other members.
     pub traffic: TrafficByUrl,
-    /// What the clients do.
+    /// The statistics and memory budget of the clients' calls.
     pub activity: Arc<Activity>,
 }
 
