@@ -1,19 +1,20 @@
-//! The clock of all lease deadlines. It follows the monotonic clock while a quorum acknowledges this leader, and
-//! stops otherwise, so time without a quorum does not count against a lease. It never runs faster than the
-//! monotonic clock. The caller passes the time to each call.
+//! The clock for all lease deadlines. The lease clock follows the monotonic clock while a quorum
+//! acknowledges this leader, and stops otherwise, so time without a quorum does not count against a
+//! lease. The lease clock never runs faster than the monotonic clock. The caller passes the current
+//! time to each method.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 pub(super) struct LeaseClock {
-    /// The longest time between two acknowledgments that is not an outage.
+    /// The longest gap between two quorum acknowledgments that does not count as an outage.
     gap_max: Duration,
-    /// When the last new acknowledgment was seen.
+    /// The monotonic time at which the latest quorum acknowledgment was seen.
     seen: Instant,
-    /// The reading of this clock at that moment.
+    /// The reading of the lease clock at the latest acknowledgment.
     reading: Instant,
-    /// Whether the time before that acknowledgment exceeded `gap_max`.
+    /// Whether the gap before the latest acknowledgment exceeded `gap_max`.
     was_late: bool,
 }
 
@@ -26,7 +27,8 @@ impl LeaseClock {
         self.reading + now.saturating_duration_since(self.seen).min(self.gap_max)
     }
 
-    /// As [`Self::read`], without the part of a running outage that the next acknowledgment takes back.
+    /// Like [`Self::read`], but during an outage this method returns the reading at the start of
+    /// the outage, to which the next acknowledgment may set the clock back.
     pub(super) fn settled(&self, now: Instant) -> Instant {
         if self.is_late(now) { self.reading } else { self.read(now) }
     }
@@ -40,8 +42,9 @@ impl LeaseClock {
         self.reading
     }
 
-    /// Records a new acknowledgment. After an outage, the clock goes back to the start of the outage. If
-    /// acknowledgments stay late, the network is slow, and `gap_max` of each gap counts so that leases still end.
+    /// Records a new quorum acknowledgment. After an outage, the clock goes back to the start of
+    /// the outage. If consecutive acknowledgments are late, the network is slow, and `gap_max` of
+    /// each gap is counted so that leases still expire.
     pub(super) fn acknowledge(&mut self, now: Instant) {
         let is_late = self.is_late(now);
         if !is_late || self.was_late {
@@ -58,7 +61,8 @@ mod tests {
 
     const GAP_MAX: Duration = Duration::from_millis(600);
 
-    /// The time that counts, with these times between acknowledgments. Unit: milliseconds.
+    /// Returns how far the lease clock advances, given these gaps between acknowledgments. Unit:
+    /// milliseconds.
     fn counted(gaps: &[u64]) -> u128 {
         let start = Instant::now();
         let mut clock = LeaseClock::new(start, GAP_MAX);

@@ -1,6 +1,7 @@
-//! The table of lease deadlines, by the lease clock. It reads no clock and sends
-//! nothing: the lessor passes the time to each call and proposes what the table returns. A lease is
-//! identified by its grant, not by its id, because an id may be granted again at any time.
+//! The table of lease deadlines, measured by the lease clock. The table reads no clock and sends
+//! nothing: the lessor passes the time to each method, and proposes the commands that the table
+//! returns. A lease is identified by its grant number and not by its id, because an id may be
+//! granted again at any time.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -22,14 +23,16 @@ pub(super) struct Deadlines {
     pub(super) open_proposals: OpenProposals,
 }
 
-/// Proposals of this member that may still be applied. They are kept when the member loses its
-/// quorum for a moment, because it may then continue to lead in the same term.
+/// This member's lease proposals that may still be applied. The proposals are remembered when the
+/// member briefly loses its quorum, because the member may then continue to lead in the same term.
 #[derive(Default)]
 pub(super) struct OpenProposals {
     pub(super) term: Term,
-    /// Ids whose end was proposed. A proposal names no grant, so it would end a later lease, too.
+    /// The ids of the leases whose revocation was proposed. A proposal has no grant number, so it
+    /// would also revoke a later lease with the same id.
     revoked_ids: HashSet<i64>,
-    /// Whether checkpoints were proposed. They name no grants either.
+    /// Whether proposed checkpoints may still be applied. Like revocations, checkpoints have no
+    /// grant numbers.
     has_checkpoints: bool,
 }
 
@@ -37,11 +40,14 @@ pub(super) struct OpenProposals {
 pub(super) struct Deadline {
     grant: u64,
     pub(super) ends: Instant,
-    /// The same as `ends`, or later if the end was proposed and may have to be proposed again.
+    /// When the lease is next checked for expiry. This time equals `ends`, or is later if a
+    /// revocation was proposed and may have to be retried.
     check_at: Instant,
-    /// A checkpoint that was applied, or may still be, gives the lease less time than it has.
+    /// Whether a checkpoint that was applied, or may still be applied, gives the lease less than
+    /// its full TTL.
     has_checkpoint: bool,
-    /// Its time comes from the election, not from a renewal or a grant.
+    /// Whether the deadline was set when this member became the leader, and not by a renewal or a
+    /// grant.
     is_restarted: bool,
 }
 
@@ -49,15 +55,16 @@ pub(super) struct Deadline {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DeadlineRenewal {
     Renewed,
-    /// Renewed here, but the next leader would use an older checkpoint.
+    /// The lease was renewed on this leader, but the next leader would use an older checkpoint.
     StaleCheckpoint,
     /// The lease has expired, or a proposal to end a lease with this id may still be applied.
     Ending,
 }
 
 impl Deadlines {
-    /// Starts the deadlines of a new term. Every lease gets new time, so that none ends before its
-    /// client could reach the new leader. `grace` covers renewals by the previous leader.
+    /// Creates the deadlines when this member becomes the leader. Every lease's time is restarted,
+    /// so that no lease expires before its client could reach the new leader. `grace` is added to
+    /// cover renewals by the previous leader.
     pub(super) fn promote(
         &mut self,
         term: Term,
@@ -78,14 +85,15 @@ impl Deadlines {
         self.leases.values_mut().for_each(|deadline| deadline.is_restarted = true);
     }
 
-    /// Returns the last deadlines.
+    /// Empties the table when this member stops leading. Returns the deadlines that the table had.
     pub(super) fn demote(&mut self) -> HashMap<i64, Deadline> {
         self.term = None;
         self.order = BTreeSet::new();
         std::mem::take(&mut self.leases)
     }
 
-    /// Takes back the time that the election has added to a lease, unless it was renewed since.
+    /// Moves a deadline that was restarted by the election back to `ends`, if that is earlier. Does
+    /// nothing if the lease has been renewed since the election.
     pub(super) fn inherit(&mut self, id: i64, ends: Instant) {
         let Some(deadline) = self.leases.get_mut(&id).filter(|it| it.is_restarted) else { return };
         deadline.is_restarted = false;
@@ -97,8 +105,8 @@ impl Deadlines {
         }
     }
 
-    /// Goes on with the deadlines from before a `pause` within this term, but ends no lease before
-    /// `earliest`. Call it after [`Deadlines::promote`].
+    /// Restores the deadlines from before a `pause` within the same term, shifted by the pause, but
+    /// lets no lease expire before `earliest`. Call this method after [`Deadlines::promote`].
     pub(super) fn resume(
         &mut self,
         before: &HashMap<i64, Deadline>,
@@ -111,7 +119,7 @@ impl Deadlines {
                 continue;
             };
             self.inherit(*id, ends.max(earliest));
-            // The leader of the term before may still tell its time.
+            // The leader of the previous term may still report this lease's remaining time.
             if let Some(deadline) = self.leases.get_mut(id).filter(|_| old.is_restarted) {
                 deadline.is_restarted = true;
             }
@@ -132,7 +140,7 @@ impl Deadlines {
         }
     }
 
-    /// Adds a lease from the store, unless this grant is known.
+    /// Adds a lease from the store, unless the table already has this grant of the lease.
     pub(super) fn reconcile_one(&mut self, lease: &GrantedLease, now: Instant) {
         let known = self.leases.get(&lease.row.id);
         if known.is_none_or(|deadline| deadline.grant != lease.grant) {
@@ -140,7 +148,7 @@ impl Deadlines {
         }
     }
 
-    /// Restarts the full time of a lease, unless it has expired.
+    /// Restarts the full TTL of a lease, unless the lease has expired.
     pub(super) fn renew(&mut self, lease: &GrantedLease, now: Instant) -> DeadlineRenewal {
         let id = lease.row.id;
         self.reconcile_one(lease, now);
@@ -156,13 +164,14 @@ impl Deadlines {
         if has_checkpoint { DeadlineRenewal::StaleCheckpoint } else { DeadlineRenewal::Renewed }
     }
 
-    /// The remaining time of a lease; `None` if it is unknown here.
+    /// Returns the remaining time of a lease, or `None` if the table does not have this grant of
+    /// the lease.
     pub(super) fn left(&self, lease: &GrantedLease, now: Instant) -> Option<Duration> {
         let deadline = self.leases.get(&lease.row.id)?;
         (deadline.grant == lease.grant).then(|| deadline.ends.saturating_duration_since(now))
     }
 
-    /// Whether [`Deadlines::due`] has a lease to look at.
+    /// Returns whether any lease is due to be checked by [`Deadlines::due`].
     pub(super) fn has_due(&self, now: Instant) -> bool {
         self.order.first().is_some_and(|(check_at, _)| *check_at <= now)
     }
@@ -187,16 +196,16 @@ impl Deadlines {
         given
     }
 
-    /// No proposal of this term to end a lease with this id can be applied any more.
+    /// Records that no proposal of `term` to revoke a lease with this id can be applied any more.
     pub(super) fn revocation_settled(&mut self, id: i64, term: Term) {
         if self.open_proposals.term == term {
             self.open_proposals.revoked_ids.remove(&id);
         }
     }
 
-    /// Leases with more than `at_least` left, with their remaining seconds rounded up. The caller
-    /// proposes them as checkpoints, which may be applied until it calls
-    /// [`Deadlines::checkpoints_settled`].
+    /// Returns the leases that have more than `at_least` left, with their remaining seconds rounded
+    /// up. The caller proposes these leases as checkpoints, which count as open until the caller
+    /// calls [`Deadlines::checkpoints_settled`].
     pub(super) fn start_checkpoints(
         &mut self,
         now: Instant,
@@ -215,14 +224,15 @@ impl Deadlines {
         checkpoints.collect()
     }
 
-    /// No checkpoint that was proposed in this term can be applied any more.
+    /// Records that no checkpoint that was proposed in `term` can be applied any more.
     pub(super) fn checkpoints_settled(&mut self, term: Term) {
         if self.open_proposals.term == term {
             self.open_proposals.has_checkpoints = false;
         }
     }
 
-    /// The log again says that a lease has its full time.
+    /// Records that the checkpoint of a lease was cleared, so that the log gives the lease its full
+    /// TTL again.
     pub(super) fn checkpoint_cleared(&mut self, lease: &GrantedLease) {
         let known = self.leases.get_mut(&lease.row.id);
         if let Some(deadline) = known.filter(|deadline| deadline.grant == lease.grant) {
@@ -374,7 +384,8 @@ mod tests {
             "that was another one"
         );
         deadlines.demote();
-        // When a term begins here, all entries of earlier terms have been applied.
+        // When this member begins to lead a new term, all entries of earlier terms have been
+        // applied.
         deadlines.promote(Term(5), &[lease(1, 2)], up, SECOND);
         assert_eq!(deadlines.renew(&lease(1, 2), up), DeadlineRenewal::Renewed);
     }
@@ -462,7 +473,8 @@ mod tests {
         let long = lease(2, 4000);
         deadlines.reconcile(&[short, long], start);
         deadlines.start_checkpoints(start, CHECKPOINT_INTERVAL);
-        // The checkpoint names no grant, so it may be applied to a lease that is granted after it.
+        // The checkpoint has no grant number, so it may be applied to a lease that is granted later
+        // with the same id.
         assert_eq!(deadlines.renew(&again(1, 4000, 2), start), DeadlineRenewal::StaleCheckpoint);
         deadlines.checkpoints_settled(Term(0));
         assert_eq!(deadlines.renew(&long, start), DeadlineRenewal::StaleCheckpoint);

@@ -1,5 +1,5 @@
-//! Forwards questions about the time of leases to the leader. The functions return `None` if the
-//! leader has changed or does not answer; the caller then looks up the leader again.
+//! Forwards lease renewals and TimeToLive requests to the leader. The functions return `None` if
+//! the leader has changed or does not answer, and the caller then looks up the leader again.
 
 use kelson_api::Error;
 use kelson_api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::leader::wait_for_leader;
 
-/// Returns the answer, or `None` if it only says that another member leads.
+/// Returns `answer`, or `None` if `answer` is an error that only means that leadership has moved.
 pub(super) fn unless_moved<T>(answer: Result<T, Error>) -> Option<Result<T, Error>> {
     match answer {
         Err(Error::NotPrimaryLessor | Error::LeaderChanged | Error::NotLeader) => None,
@@ -53,7 +53,8 @@ pub(super) async fn time_to_live(
     }
 }
 
-/// A frozen leader refuses nothing, so the call also ends once another member leads.
+/// Waits for the leader's response until `deadline`. A frozen leader never returns an error, so the
+/// wait also ends as soon as another member leads.
 async fn in_time<T>(
     node: &Node,
     leader: u64,
@@ -67,8 +68,9 @@ async fn in_time<T>(
     Some(answer.map(tonic::Response::into_inner))
 }
 
-/// Known error texts come from the leader itself. `Stopped` means that it is shutting down, so the
-/// caller must ask the next leader.
+/// Converts the error text of a forwarded request into a final error, or returns `None` if the
+/// caller must retry. A known text comes from the leader itself and not from the transport.
+/// `Stopped` means that the leader is shutting down, so the caller must ask the next leader.
 fn of_leader<T>(text: &str) -> Option<Result<T, Error>> {
     match error_of(text)? {
         Error::Stopped => None,
@@ -76,7 +78,7 @@ fn of_leader<T>(text: &str) -> Option<Result<T, Error>> {
     }
 }
 
-/// Finds the error in the table whose text another member sent.
+/// Returns the error that has the text that another member sent, if there is such an error.
 fn error_of(text: &str) -> Option<Error> {
     Error::ALL.iter().copied().find(|error| error.text() == text)
 }

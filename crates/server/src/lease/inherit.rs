@@ -1,10 +1,11 @@
-//! Passes the remaining times of leases from one leader to the next, after a hand-over and after any election
-//! that the former leader survives.
+//! Passes the remaining times of leases from one leader to the next, after a hand-over and after
+//! any election that the former leader survives.
 //!
-//! The new leader first restarts all leases, which is always safe, and then asks the other members. The times
-//! of a former leader count only if the log shows that nobody has led in between, and only for leases that
-//! were neither granted nor renewed since. They are the times at its last quorum, so the time without one
-//! counts against no lease. None of this needs the former leader's disk.
+//! The new leader first restarts all leases, which is always safe, and then asks the other members
+//! for their times. The times of a former leader are used only if the log shows that no other
+//! member has led in between, and only for leases that were neither granted nor renewed since. The
+//! times are measured at the former leader's last quorum, so time without a quorum does not count
+//! against any lease. The transfer does not need the former leader's disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,12 +24,12 @@ use super::{Lessor, RETRY_PAUSE};
 
 /// Pause before a member that has not answered is asked again.
 const ASK_PAUSE: Duration = Duration::from_millis(500);
-/// Longest delay of a stop.
+/// How long a stopping member waits at most for its successor to request the lease times.
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(2);
-/// Enough for 15 million leases. Unit: bytes.
+/// Maximum size of a reply with lease times, which is enough for 15 million leases. Unit: bytes.
 const REPLY_MAX: usize = 256 << 20;
 
-/// Serves the next leader.
+/// The peer service from which a new leader requests the remaining times of leases.
 pub(crate) struct LeaseTimesService(Arc<Lessor>);
 
 #[tonic::async_trait]
@@ -48,7 +49,8 @@ impl Lessor {
         LeaseTimesServer::new(LeaseTimesService(self))
     }
 
-    /// The final times of this member's last term before `term`.
+    /// Returns the remaining lease times from the last term before `term` in which this member led.
+    /// The reply is empty if there are no such times.
     fn times_for_successor(&self, term: u64) -> InheritReply {
         {
             let mut tenure = self.tenure.lock();
@@ -65,7 +67,8 @@ impl Lessor {
         })
     }
 
-    /// Waits until the member that has just taken over has asked for the times. Call it before a stop.
+    /// Waits until the member that has just taken over leadership has requested the lease times.
+    /// Call this method before the member stops.
     pub(crate) async fn wait_for_successor(&self) {
         let is_awaited = || {
             let has_successor = self.leading().is_none() && self.app.node.heard_leader().is_some();
@@ -79,11 +82,12 @@ impl Lessor {
         while is_awaited() {
             sleep(RETRY_PAUSE).await;
         }
-        // The answer has yet to leave.
+        // The reply still has to be sent to the successor.
         sleep(RETRY_PAUSE).await;
     }
 
-    /// Looks for the times of the leader before this promotion.
+    /// Looks for the lease times of the leader that preceded `promotion`, first on this member and
+    /// then on the other members, and applies them.
     pub(super) async fn inherit(self: Arc<Self>, promotion: Promotion) {
         let own = self.tenure.lock().former.as_ref().map(FormerDeadlines::times);
         if let Some(times) = own
@@ -111,7 +115,7 @@ impl Lessor {
             let asked = client.inherit(InheritRequest { term: promotion.term().0 });
             match timeout(self.app.limits.request_timeout, asked).await {
                 Ok(Ok(reply)) => return reply.into_inner(),
-                // An etcd has no such service.
+                // A member that runs etcd does not have this service.
                 Ok(Err(status)) if status.code() == Code::Unimplemented => break,
                 _ => sleep(ASK_PAUSE).await,
             }
@@ -119,7 +123,8 @@ impl Lessor {
         InheritReply::default()
     }
 
-    /// Returns whether these are the times of the leader before. They run on from now.
+    /// Applies `times` to the deadlines if they come from the leader that immediately preceded
+    /// `promotion`, and returns whether they do. The remaining times are counted from now.
     async fn adopt(&self, promotion: Promotion, times: InheritReply) -> bool {
         let received = self.now();
         let Some(from) = times.position.map(|it| LogId { term: it.term, index: it.index }) else {

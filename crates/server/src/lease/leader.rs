@@ -1,14 +1,15 @@
-//! Finds the leader for questions about leases, which need nothing of this member's disk.
+//! Finds the leader to which lease requests are sent, without depending on this member's disk.
 
 use std::time::Duration;
 
 use kelson_api::Error;
 use kelson_raft::Node;
 
-/// Beside a stalled disk, the status does not announce a new leader.
+/// How often the leader is polled. While this member's disk is stalled, its status does not report
+/// a new leader.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Waits until a member leads for which `is_wanted` is true, and returns it.
+/// Waits until there is a leader whose id satisfies `is_wanted`, and returns that id.
 pub(super) async fn wait_for_leader(
     node: &Node,
     is_wanted: impl Fn(u64) -> bool,

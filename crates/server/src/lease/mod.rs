@@ -1,7 +1,8 @@
-//! The lessor: decides when each lease ends. The leader's lease clock (`clock`) tells when to propose the
-//! end, and the lease exists until that entry is applied. Deadlines are not stored: a new leader
-//! takes them from the previous leader (`inherit`). If that leader has crashed, all leases restart, as in etcd.
-//! Other members forward every question about time to the leader (`forward`).
+//! The lessor decides when each lease expires. The leader's lease clock (`clock`) determines when
+//! the revocation is proposed, and the lease exists until that entry is applied. Deadlines are not
+//! stored: a new leader gets them from the previous leader (`inherit`). If the previous leader has
+//! crashed, the times of all leases restart, as in etcd. Other members forward renewals and
+//! TimeToLive requests to the leader (`forward`).
 
 mod clock;
 mod deadlines;
@@ -31,18 +32,21 @@ use tenure::{FORMER_DEADLINES_TIME, FormerDeadlines, Promotion, Tenure};
 /// Time between two scans for expired leases.
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// After an outage of two election timeouts, and at least this long, clients get a grace period to reconnect.
+/// Minimum length of an outage after which clients get a grace period to reconnect. The outage must
+/// also exceed two election timeouts.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// For how long after its last quorum a leader renews leases without asking. It depends on no flag, because the
-/// successor, whose grace must cover it, may have other ones.
+/// How long after its last quorum acknowledgment a leader renews leases without a read barrier.
+/// This duration depends on no flag, because the successor's grace period must cover it, and the
+/// successor may have different flags.
 const RENEWAL_WINDOW: Duration = Duration::from_millis(500);
 
-/// Most leases that one scan ends; the others wait for the next scan. Source: etcd ends at most a
-/// thousand per second.
+/// Maximum number of leases that one scan revokes. Further expired leases wait for the next scan.
+/// Source: etcd revokes at most a thousand leases per second.
 const SCAN_MAX: usize = 100;
 
-/// Most proposals to end leases at a time; the others of the same scan wait.
+/// Maximum number of concurrent proposals to revoke leases. The other revocations of the same scan
+/// wait.
 const PROPOSALS_MAX: usize = 16;
 
 /// Pause before the leader is asked again after a failure. Source: etcd.
@@ -51,7 +55,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The result of an attempt to renew a lease.
 enum RenewalResult {
     Renewed(GrantedLease),
-    /// Renewed in this term, but the log still says that the lease has less time.
+    /// The lease was renewed in this term, but a checkpoint in the log still gives the lease less
+    /// time.
     StaleCheckpoint(GrantedLease, Term),
     Unknown,
     /// The lease has expired, or a proposal to end a lease with this id may still be applied.
@@ -63,13 +68,15 @@ enum RenewalResult {
 pub(crate) struct Lessor {
     app: App,
     deadlines: Mutex<Deadlines>,
-    /// Lock it after `deadlines`.
+    /// The state of this member's current and previous leadership. Lock this mutex after
+    /// `deadlines`.
     tenure: Mutex<Tenure>,
-    /// Lock it last.
+    /// The lease clock. Lock this mutex after `deadlines` and `tenure`.
     clock: Mutex<LeaseClock>,
-    /// Changes when the outcome of a proposal is known.
+    /// Notifies waiting renewals whenever the outcome of a proposal becomes known.
     outcomes: watch::Sender<()>,
-    /// Held for writing while checkpoints are proposed, and for reading while one is cleared.
+    /// This lock is held for writing while checkpoints are proposed, and for reading while a
+    /// checkpoint is cleared.
     checkpoint_lock: RwLock<()>,
 }
 
@@ -93,20 +100,22 @@ impl Lessor {
         }
     }
 
-    /// Restarts the full time of a lease, on whichever member leads. Returns its TTL in seconds, or
-    /// 0 if the lease does not exist. If it has expired, this waits until it is gone.
+    /// Restarts the full TTL of a lease on whichever member leads. Returns the TTL in seconds, or 0
+    /// if the lease does not exist. If the lease has expired, this method waits until the lease is
+    /// revoked.
     ///
     /// # Errors
     /// `NoLeader` or `Timeout` after the request timeout, and the errors of a read barrier.
     ///
     /// # Cancel safety
-    /// Dropping the future leaves open whether the lease was renewed.
+    /// If the future is dropped, the lease may or may not have been renewed.
     pub(crate) async fn renew(&self, id: i64) -> Result<i64, Error> {
         let deadline = Instant::now() + self.app.limits.request_timeout;
         loop {
             let answer = match self.find_leader(deadline).await? {
                 LeaderLocation::Here => {
-                    // A checkpoint in progress may delay a renewal until the end of the term.
+                    // The timeout is needed because a checkpoint in progress may delay a renewal
+                    // until the end of the term.
                     let renewed = tokio::time::timeout_at(deadline, self.renew_leading(id)).await;
                     forward::unless_moved(renewed.unwrap_or(Err(Error::Timeout)))
                 }
@@ -132,8 +141,9 @@ impl Lessor {
         // The renewal counts from its arrival. Only the response may have to wait for a quorum.
         let on_arrival = self.try_renew(id);
         if self.app.limits.fast_lease_keep_alive && self.is_acknowledged() {
-            // Without a read barrier, this member may not know a lease that was just granted
-            // through another one. So only a success is answered without one.
+            // Without a read barrier, this member may not yet have applied a lease that was just
+            // granted through another member. Only a successful renewal is therefore answered
+            // without a read barrier.
             match on_arrival {
                 RenewalResult::Renewed(lease) => return Ok(self.finish_renewal(&lease)),
                 RenewalResult::StaleCheckpoint(lease, term) => {
@@ -180,7 +190,7 @@ impl Lessor {
     /// As [`Lessor::renew`].
     ///
     /// # Cancel safety
-    /// Safe.
+    /// Dropping the future has no effect.
     pub(crate) async fn time_to_live(
         &self,
         id: i64,
@@ -230,8 +240,8 @@ impl Lessor {
         Ok(response)
     }
 
-    /// All leases, the one that ends soonest first. Only the leader knows the remaining time; other
-    /// members sort by the granted TTL.
+    /// Returns the ids of all leases, sorted by remaining time with the shortest first. Only the
+    /// leader has the remaining times, so other members sort by the granted TTL.
     pub(crate) fn by_time_left(&self) -> Vec<i64> {
         let deadlines = self.leading();
         let now = self.now();
@@ -248,8 +258,9 @@ impl Lessor {
         leases.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Whether a quorum has acknowledged this leader so recently that the grace of any successor covers a
-    /// renewal. It rests on the clock alone, so it also holds while consensus or the process stands still.
+    /// Returns whether a quorum has acknowledged this leader so recently that the grace period of
+    /// any successor covers a renewal. The result depends only on the monotonic clock, so it is
+    /// also correct if consensus or the whole process has stalled.
     fn is_acknowledged(&self) -> bool {
         let acknowledged = self.app.node.quorum_acknowledged();
         acknowledged.is_some_and(|at| at.elapsed() < RENEWAL_WINDOW)
@@ -257,7 +268,8 @@ impl Lessor {
 
     /// Ends expired leases while this member leads, until the future is dropped.
     pub(super) async fn run(self: Arc<Self>) {
-        // The lease clock must see the acknowledgments also while a scan waits for its proposals.
+        // This separate loop passes quorum acknowledgments to the lease clock even while a scan
+        // waits for its proposals.
         let keep_time = async {
             let mut ticker = self.app.node.ticker(SCAN_INTERVAL);
             loop {
@@ -268,7 +280,7 @@ impl Lessor {
         tokio::join!(keep_time, Arc::clone(&self).end_expired());
     }
 
-    /// The time by the lease clock.
+    /// Returns the current time on the lease clock.
     fn now(&self) -> Instant {
         self.clock.lock().read(Instant::now())
     }
@@ -310,9 +322,11 @@ impl Lessor {
         }
     }
 
-    /// Updates the deadlines. If a lease has expired, returns the term that this member leads, and the time.
+    /// Updates the deadlines from the store. If a lease has expired, returns the term in which this
+    /// member leads and the time of the scan.
     fn scan(&self) -> Option<(Term, Instant)> {
-        // A change of leases is noted before its entry counts as applied.
+        // The store records a lease change before its entry counts as applied, so the changes read
+        // below include every entry up to `applied`.
         let reader = &self.app.reader;
         let applied = reader.applied();
         let mut deadlines = self.leading()?;
@@ -335,8 +349,9 @@ impl Lessor {
         deadlines.has_due(now).then_some((term, now))
     }
 
-    /// The leases to end, as pairs of id and grant. They had expired at the time of a scan, and no outage since
-    /// that scan has given them their time back.
+    /// Returns the leases to revoke, as pairs of id and grant number. These leases had expired at
+    /// the time `scanned`, and no outage since then has set the lease clock back before their
+    /// deadlines.
     fn take_due(&self, term: Term, scanned: Instant) -> Vec<(i64, u64)> {
         let Some(mut deadlines) = self.leading().filter(|it| it.term == Some(term)) else {
             return Vec::new();
@@ -366,8 +381,8 @@ impl Lessor {
         lease.row.ttl
     }
 
-    /// As `finish_renewal`, but first clears the checkpoint, so that the next leader knows of the
-    /// renewal.
+    /// Like `finish_renewal`, but first clears the lease's checkpoint, so that the renewal also
+    /// applies under the next leader.
     async fn clear_and_finish_renewal(
         &self,
         lease: &GrantedLease,
@@ -383,19 +398,21 @@ impl Lessor {
         self.outcomes.send_replace(());
     }
 
-    /// The deadlines if this member leads, created again for each new term. The member must first
-    /// have applied an entry of that term: until then the log may contain ends and renewals of
-    /// leases from the previous leader that are not applied here yet.
+    /// Returns the deadlines if this member leads. The deadlines are created anew for each term,
+    /// but only after the member has applied an entry of that term: until then, the log may contain
+    /// revocations and renewals from the previous leader that this member has not applied.
     fn leading(&self) -> Option<parking_lot::MutexGuard<'_, Deadlines>> {
         let mut deadlines = self.deadlines.lock();
-        // Under the lock, so that no caller brings back a term that another has seen end.
+        // The status is read under the lock, so that no caller restores the deadlines of a term
+        // that another caller has already seen end.
         let status = self.app.node.status();
         let applied = self.app.reader.applied();
         let mut tenure = self.tenure.lock();
         let leads =
             status.is_leader && applied.term == status.term && status.term >= tenure.claimed_term;
         let acknowledged = self.app.node.quorum_acknowledged().filter(|_| leads);
-        // If this process stood still, nobody has seen it lack its quorum.
+        // If this process was suspended, no code observed the loss of the quorum, so the outage is
+        // detected from the gap between acknowledgments.
         let gap = acknowledged.zip(tenure.acknowledged).map(|(new, old)| new - old);
         let has_paused = !deadlines.leases.is_empty()
             && gap.is_some_and(|gap| gap > PAUSE_MIN.max(2 * self.app.limits.election_timeout));
@@ -433,7 +450,8 @@ impl Lessor {
             deadlines.resume(&before.leases, now - before.acknowledged, earliest);
         }
         let may_inherit = !is_same_term || before.is_some();
-        // The entry that is being applied may have granted one of these leases.
+        // The commit index is used because the entry that is being applied may have granted one of
+        // these leases.
         let last = self.app.node.log().id_at(self.app.node.status().committed_index);
         let position = last.filter(|last| last.term == term.0 && !leases.is_empty());
         tenure.position = applied;
@@ -450,8 +468,9 @@ impl Lessor {
         self.tenure.lock().promotion == Some(promotion)
     }
 
-    /// The time that a new leader adds to all leases. The previous leader may have renewed leases for
-    /// [`RENEWAL_WINDOW`] after its last quorum. The rest is a margin for the clients to find the new one.
+    /// Returns the grace period that a new leader adds to all leases. The previous leader may have
+    /// renewed leases for [`RENEWAL_WINDOW`] after its last quorum. The rest of the period is a
+    /// margin in which clients can find the new leader.
     fn grace(&self) -> Duration {
         self.app.limits.election_timeout.max(RENEWAL_WINDOW) + 4 * self.app.limits.heartbeat
     }
@@ -475,7 +494,8 @@ impl Lessor {
     }
 }
 
-/// Waits a moment before the next question to the leader.
+/// Waits briefly before a request to the leader is retried. Returns `Timeout` if the wait would
+/// reach `deadline`.
 async fn pause(deadline: Instant) -> Result<(), Error> {
     let until = Instant::now() + RETRY_PAUSE;
     if until >= deadline {

@@ -1,7 +1,8 @@
-//! The leader's own proposals about leases: their ends, and checkpoints with the remaining time of
-//! long ones. Such an entry names an id but no grant, so that members of every version apply it in
-//! the same way. The lessor therefore keeps track of its open proposals. It confirms no grant or
-//! renewal while a proposal meant for an earlier lease with the same id may still be applied.
+//! The leader's own proposals about leases: revocations of expired leases, and checkpoints with the
+//! remaining time of long leases. Such an entry has a lease id but no grant number, so that members
+//! of every version apply it in the same way. The lessor therefore tracks its open proposals, and
+//! confirms no grant or renewal while a proposal for an earlier lease with the same id may still be
+//! applied.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +19,9 @@ use super::{Lessor, RETRY_PAUSE};
 const CHECKPOINT_BATCH: usize = 1000;
 
 impl Lessor {
-    /// Proposes the end of one lease, but only as the leader of this term: clients may have renewed
-    /// it with another leader. After a failure, a later scan tries again.
+    /// Proposes the revocation of one lease, but only while this member leads in `term`, because
+    /// clients may have renewed the lease with another leader. If the proposal fails, a later scan
+    /// retries it.
     pub(super) async fn revoke_expired(self: Arc<Self>, id: i64, grant: u64, term: Term) {
         // The lease may have been revoked since the scan, and its id granted again.
         if self.app.reader.granted_lease(id).is_some_and(|lease| lease.grant == grant) {
@@ -60,7 +62,8 @@ impl Lessor {
         self.record_outcome(|deadlines| deadlines.checkpoints_settled(term));
     }
 
-    /// Returns once none of them can be applied any more.
+    /// Proposes `checkpoints` in batches. Returns once every proposal is either applied or can no
+    /// longer be applied.
     async fn record_checkpoints(&self, checkpoints: &[LeaseCheckpoint], term: Term) {
         for batch in checkpoints.chunks(CHECKPOINT_BATCH) {
             if let Err(error) = self.propose_checkpoints(batch.to_vec(), term).await {
@@ -73,14 +76,15 @@ impl Lessor {
         }
     }
 
-    /// Writes to the log that a lease has its full time again. The client gets its answer only
-    /// afterward, so the next leader is sure to know of the renewal.
+    /// Writes to the log that a lease has its full TTL again. The client gets its response only
+    /// afterward, so the renewal is certain to apply under the next leader.
     pub(super) async fn clear_checkpoint(
         &self,
         lease: &GrantedLease,
         term: Term,
     ) -> Result<(), Error> {
-        // Wait for the checkpoints in progress, which would otherwise undo this one.
+        // Wait for the checkpoints in progress, which would otherwise be applied later and shorten
+        // the lease again.
         let _shared = self.checkpoint_lock.read().await;
         let full = LeaseCheckpoint { id: lease.row.id, remaining_ttl: 0 };
         self.propose_checkpoints(vec![full], term).await?;
@@ -94,12 +98,13 @@ impl Lessor {
         term: Term,
     ) -> Result<(), ProposeError> {
         let request = Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints });
-        // The store refuses no checkpoint: it skips leases that have ended.
+        // The outcome can be ignored, because the store never refuses a checkpoint: it skips leases
+        // that have ended.
         self.app.node.propose_as_leader(request, term).await.map(drop)
     }
 
-    /// Waits until earlier proposals with an unknown outcome are either applied or can never be:
-    /// until a later entry is applied, or the term is over.
+    /// Waits until earlier proposals with an unknown outcome are either applied or can never be
+    /// applied. This is the case once a later entry is applied, or once the term is over.
     async fn wait_for_open_proposals(&self, term: Term) {
         while Term(self.app.node.status().term) == term
             && self.propose_checkpoints(Vec::new(), term).await.is_err()

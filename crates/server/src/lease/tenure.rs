@@ -1,5 +1,6 @@
-//! What the lessor remembers of its terms: when it was elected, and its last deadlines once it no longer
-//! leads. Like `deadlines`, it has no clock and sends nothing.
+//! The lessor's record of this member's leadership: when the member became the leader, and its last
+//! deadlines after it has stopped leading. Like `deadlines`, this module reads no clock and sends
+//! nothing.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,32 +12,35 @@ use tokio::time::Instant;
 
 use super::deadlines::Deadline;
 
-/// For how long a former leader keeps its deadlines, and a new one asks for them.
+/// How long a former leader keeps its deadlines, and how long a new leader keeps asking for them.
 pub(super) const FORMER_DEADLINES_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Tenure {
-    /// A member leads this term, so this one must renew nothing in an earlier one.
+    /// The highest term for which a new leader has requested the lease times. This member must not
+    /// renew any lease in an earlier term.
     pub(super) claimed_term: u64,
-    /// While this member leads, unless it found no leases.
+    /// The start of the current leadership. `None` if this member does not lead, or had no leases
+    /// when it began to lead.
     pub(super) promotion: Option<Promotion>,
-    /// The deadlines know each lease that was granted up to this entry.
+    /// The log entry up to which the deadlines include every granted lease.
     pub(super) position: LogId,
     /// When a quorum was last seen to acknowledge this member as its leader.
     pub(super) acknowledged: Option<Instant>,
     pub(super) former: Option<FormerDeadlines>,
 }
 
-/// The moment in which the deadlines of a leader began.
+/// The moment at which a leader created its deadlines.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Promotion {
     pub(super) at: Instant,
-    /// No inherited deadline is earlier, so that a renewal that waited for the election finds its lease. By
-    /// the lease clock.
+    /// The lower bound of inherited deadlines, on the lease clock. The bound ensures that a renewal
+    /// that waited for the election still finds its lease.
     pub(super) earliest: Instant,
-    /// The deadlines began with leases that were granted up to this entry.
+    /// The log entry up to which the leases in the initial deadlines may have been granted.
     pub(super) position: LogId,
-    /// False if it has forgotten which leases it has renewed earlier in this term.
+    /// Whether the leader may use the lease times of other members. This field is false if the
+    /// leader has lost the record of which leases it renewed earlier in this term.
     pub(super) may_inherit: bool,
 }
 
@@ -49,8 +53,8 @@ impl Promotion {
 /// The last deadlines of a former leader.
 pub(super) struct FormerDeadlines {
     pub(super) since: Instant,
-    /// The lease clock at the last quorum. Later time does not count, because no client may have been able to
-    /// renew a lease.
+    /// The reading of the lease clock at the last quorum acknowledgment. Later time does not count,
+    /// because clients may have been unable to renew their leases.
     pub(super) acknowledged: Instant,
     pub(super) position: LogId,
     pub(super) leases: HashMap<i64, Deadline>,
