@@ -95,7 +95,7 @@ async fn a_full_store_keeps_kubernetes_alive_and_recovers_after_a_compaction() {
         assert!(is_accepted(&channel, "/registry/a.io/as/default/a", TERMINATING).await);
         assert!(!is_accepted(&channel, "/registry/events/default/a", "event").await);
         assert_contains(
-            kelson_at(&cluster.endpoint(member), "lock a true").failure(2),
+            kelson_at(&cluster.endpoint(member), "lock a true").failure(1),
             "space exceeded",
         );
     }
