@@ -207,7 +207,7 @@ mod tests {
             for number in 0..500 {
                 queue.push(flow(1, number % 50), 200_000, "large");
             }
-            (0..100).for_each(|_| drop(pop(&mut queue)));
+            (0..100).for_each(|_| assert!(pop(&mut queue).is_some()));
             queue.push(modest, 1000, "small");
             let before = std::iter::from_fn(|| pop(&mut queue)).position(|item| item == "small");
             assert!(before <= Some(2), "{before:?}");
