@@ -13,6 +13,7 @@ use crate::object::{Object, Stage, Time};
 use crate::stored::Stored;
 
 const UID: Field = Field(5, "uid");
+const NOTHING: Content<'static> = Content::Number(0);
 const GENERATION: Field = Field(7, "generation");
 
 /// The earlier version of an object as its next one: with the present status, and the next generation, so that
@@ -68,16 +69,30 @@ pub fn restarted(pod: &Bytes) -> Option<Bytes> {
 /// creation, the generation and the managers.
 #[must_use]
 pub fn differs_in_intent(one: &Bytes, other: &Bytes) -> bool {
+    differs_apart_from(one, other, |metadata| {
+        let fields = [UID, GENERATION, Field(8, "creationTimestamp"), Field(17, "managedFields")];
+        let cleared = fields.into_iter().try_fold(metadata, |it, field| it.with(field, &NOTHING));
+        cleared.map(Content::Document)
+    })
+}
+
+/// Whether two objects differ in more than their status and their metadata.
+#[must_use]
+pub fn differs_in_body(one: &Bytes, other: &Bytes) -> bool {
+    differs_apart_from(one, other, |_| Some(NOTHING))
+}
+
+/// Compares two objects without their status, and with what `keep` leaves of their metadata.
+fn differs_apart_from(
+    one: &Bytes,
+    other: &Bytes,
+    keep: fn(Document) -> Option<Content<'static>>,
+) -> bool {
     let intent = |value: &Bytes| {
         let stored = Stored::read(value).ok()?;
-        let nothing = Content::Number(0);
-        let mut metadata = stored.object.child(METADATA)?;
-        for field in [UID, GENERATION, Field(8, "creationTimestamp"), Field(17, "managedFields")] {
-            metadata = metadata.with(field, &nothing)?;
-        }
-        let mut object = stored.object.with(METADATA, &Content::Document(metadata))?;
+        let mut object = stored.object.with(METADATA, &keep(stored.object.child(METADATA)?)?)?;
         if Object::of(&stored)?.has_status(&object) {
-            object = object.with(STATUS, &nothing)?;
+            object = object.with(STATUS, &NOTHING)?;
         }
         stored.with(object)
     };

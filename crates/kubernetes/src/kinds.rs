@@ -161,6 +161,36 @@ pub(crate) struct CronJobSpec {
     pub(crate) suspend: bool,
 }
 
+#[derive(Message, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct StatefulSetSpec {
+    #[prost(message, repeated, tag = "4")]
+    pub(crate) volume_claim_templates: Vec<ClaimTemplate>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default)]
+pub(crate) struct ClaimTemplate {
+    #[prost(message, required, tag = "1")]
+    pub(crate) metadata: Name,
+}
+
+/// A part of the metadata.
+#[derive(Message, Deserialize)]
+#[serde(default)]
+pub(crate) struct Name {
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+}
+
+/// A part of the metadata.
+#[derive(Message, Deserialize)]
+#[serde(default)]
+pub(crate) struct Annotations {
+    #[prost(btree_map = "string, string", tag = "12")]
+    pub(crate) annotations: BTreeMap<String, String>,
+}
+
 /// A part of the metadata.
 #[derive(Message, Deserialize)]
 #[serde(default)]

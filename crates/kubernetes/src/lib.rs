@@ -26,7 +26,9 @@ mod resources;
 mod stored;
 mod vital;
 
-pub use edit::{LeaderLease, differs_in_intent, restarted, reverted, with_node_ports};
+pub use edit::{
+    LeaderLease, differs_in_body, differs_in_intent, restarted, reverted, with_node_ports,
+};
 pub use fields::{EMPTY, fields};
 pub use key::ObjectKey;
 pub use kinds::Owner;

@@ -10,8 +10,8 @@ use serde::Deserialize;
 use crate::document::{Document, METADATA, SPEC, STATUS};
 use crate::key::ObjectKey;
 use crate::kinds::{
-    ClaimSpec, CronJobSpec, DefinitionSpec, DefinitionStatus, JobStatus, Labels, NodeSpec, Owner,
-    Phase, PodSpec, ServiceSpec, VolumeSpec,
+    Annotations, ClaimSpec, CronJobSpec, DefinitionSpec, DefinitionStatus, JobStatus, Labels,
+    NodeSpec, Owner, Phase, PodSpec, ServiceSpec, StatefulSetSpec, VolumeSpec,
 };
 use crate::stored::{Stored, Unreadable};
 
@@ -43,7 +43,8 @@ pub struct Object {
     pub grace_period: u64,
     /// The last time that kube-apiserver has noted in it. This version was not written before that.
     pub stamped_at: Option<u64>,
-    /// `metadata.ownerReferences`.
+    /// `metadata.ownerReferences`. The account of a token Secret counts too, because the token controller deletes
+    /// the Secret when no account has that UID.
     pub owners: Vec<Owner>,
     /// The volume of a claim, or the UID of the claim of a volume.
     pub bound_to: Option<String>,
@@ -55,7 +56,7 @@ pub struct Object {
     pub versions: Vec<String>,
     /// Those in which objects of its resource may be stored.
     pub stored_versions: Vec<String>,
-    /// The claims that a pod mounts.
+    /// The claims that a pod mounts, or the names of the claim templates of a StatefulSet.
     pub claims: Vec<String>,
     /// What its status or its labels say about its life cycle.
     pub stage: Stage,
@@ -156,6 +157,15 @@ impl Value {
     }
 }
 
+fn account_of_token(secret: &Document) -> Option<Owner> {
+    let mut annotations = secret.child(METADATA)?.read::<Annotations>()?.annotations;
+    Some(Owner {
+        kind: "ServiceAccount".to_owned(),
+        name: annotations.remove("kubernetes.io/service-account.name")?,
+        uid: annotations.remove("kubernetes.io/service-account.uid")?,
+    })
+}
+
 impl Object {
     pub(crate) fn of(stored: &Stored) -> Option<Self> {
         let head: Head = stored.object.read()?;
@@ -184,6 +194,9 @@ impl Object {
             managers: metadata.managed_fields,
             ..Self::default()
         };
+        if object.kind == "Secret" {
+            object.owners.extend(account_of_token(&stored.object));
+        }
         object.read_spec(&stored.object);
         Some(object)
     }
@@ -247,6 +260,10 @@ impl Object {
             (version, "APIService") if version.starts_with("apiregistration.") => {
                 self.is_generated =
                     labels()?.contains_key("kube-aggregator.kubernetes.io/automanaged");
+            }
+            ("apps/v1", "StatefulSet") => {
+                let templates = spec()?.read::<StatefulSetSpec>()?.volume_claim_templates;
+                self.claims = templates.into_iter().map(|it| it.metadata.name).collect();
             }
             ("batch/v1", "Job") => {
                 let conditions = object.child(STATUS)?.read::<JobStatus>()?.conditions;

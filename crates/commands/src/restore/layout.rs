@@ -56,6 +56,11 @@ impl Layout {
         }
     }
 
+    /// Whether a key lies below a prefix that has namespaces, or below kube-apiserver's default prefix.
+    pub(crate) fn is_of_cluster(prefixes: &BTreeSet<String>, key: &[u8]) -> bool {
+        is_below(key, "/registry") || prefixes.iter().any(|prefix| is_below(key, prefix))
+    }
+
     /// That of the cluster which a key belongs to.
     pub(crate) fn of_key(prefixes: &BTreeSet<String>, key: &[u8]) -> Option<Self> {
         let known = prefixes.iter().rfind(|prefix| is_below(key, prefix)).map(String::as_str);

@@ -1,6 +1,6 @@
 //! Gathers the facts about each selected key, and lets `check` decide on it. Owners are decided before their dependents.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use kelson_kubernetes::{Address, ObjectKey, Resource, Stage, Value};
@@ -14,6 +14,8 @@ use super::present::Present;
 use super::request::Policy;
 use super::saved::{Id, Relative, Saved};
 use super::selection::Role;
+
+const CLAIMS: Resource<'static> = Resource("persistentvolumeclaims");
 
 /// The selected keys and their fates.
 pub(super) struct Plan<'a> {
@@ -91,13 +93,15 @@ impl<'a> Plan<'a> {
                 dependents.entry(owner).or_default().push(id);
             }
         }
-        let (addresses, present_dependents) = (present.addresses()?, present.dependents()?);
+        let addresses = present.addresses()?;
+        let present_dependents = present.dependents()?;
+        let has_sets = saved.ids().any(|id| saved.resource(id).0 == "statefulsets");
+        let claims = if has_sets { numbered_claims(saved) } else { HashMap::new() };
         let mut judge =
-            Judge { saved, present, dependents, present_dependents, addresses, has_waited };
+            Judge { saved, present, dependents, present_dependents, addresses, claims, has_waited };
         // Objects that own each other would each wait for the other.
         self.open.iter().for_each(|id| self.fates[*id] = Fate::Create);
         // A StatefulSet also depends on its claims, which are decided after it.
-        let has_sets = saved.ids().any(|id| saved.resource(id).0 == "statefulsets");
         for _ in 0..=usize::from(has_sets) {
             for &id in self.open.iter().rev() {
                 let (fate, warning) = judge.decide(id, &self.fates, self.policy)?;
@@ -124,6 +128,23 @@ impl<'a> Plan<'a> {
     }
 }
 
+/// The claims in the source whose names end with a number, by their key without `-NUMBER`. Each has its name, and the
+/// revision at which its deletion began.
+fn numbered_claims<'a>(saved: &'a Saved<'a>) -> HashMap<String, Vec<(&'a str, i64)>> {
+    let living = saved.index.living().map(|(key, _)| (&**key, i64::MAX));
+    let deleted = saved.index.deletions.iter().map(|it| (&*it.key, it.began));
+    let mut claims = HashMap::<_, Vec<_>>::new();
+    for (key, until) in living.chain(deleted) {
+        if let Some(key) = saved.layout.parse(key).filter(|key| key.resource == CLAIMS)
+            && let Some((name, number)) = key.name.rsplit_once('-')
+            && number.parse::<u32>().is_ok()
+        {
+            claims.entry(ObjectKey { name, ..key }.join()).or_default().push((key.name, until));
+        }
+    }
+    claims
+}
+
 struct Judge<'a, 'b> {
     saved: &'a Saved<'a>,
     present: Present<'a, 'b>,
@@ -132,6 +153,8 @@ struct Judge<'a, 'b> {
     present_dependents: HashMap<Id, String>,
     /// The key of the object that has each address, or will get it.
     addresses: HashMap<Address, Bytes>,
+    /// The result of [`numbered_claims`].
+    claims: HashMap<String, Vec<(&'a str, i64)>>,
     has_waited: bool,
 }
 
@@ -194,6 +217,7 @@ impl Judge<'_, '_> {
             saved: &item.version,
             now: self.present.of(id),
             differs: self.present.differs(id),
+            is_edited: self.present.is_edited(id),
             has_expired,
             containers,
             is_contained: [&namespace, &definition]
@@ -283,19 +307,28 @@ impl Judge<'_, '_> {
     /// A StatefulSet creates an empty claim for each one of its templates that is missing.
     fn missing_claims(&mut self, id: Id, fates: &[Fate]) -> Result<Vec<String>, String> {
         let saved = self.saved;
-        let mut missing = Vec::new();
-        if saved.resource(id).0 != "statefulsets" {
-            return Ok(missing);
+        let set = saved.parts(id).filter(|key| key.resource.0 == "statefulsets");
+        let Some((set, object)) = set.zip(saved.value(id).object()) else { return Ok(Vec::new()) };
+        let mut names = BTreeSet::new();
+        for pod in
+            self.pods_of(id).filter_map(|pod| saved.parts(pod).zip(saved.value(pod).object()))
+        {
+            names.extend(
+                pod.1.claims.iter().map(String::as_str).filter(|it| it.ends_with(pod.0.name)),
+            );
         }
-        for pod in Vec::from_iter(self.pods_of(id)) {
-            let Some((pod, object)) = saved.parts(pod).zip(saved.value(pod).object()) else {
-                continue;
-            };
-            for name in object.claims.iter().filter(|name| name.ends_with(pod.name)) {
-                let key = ObjectKey { resource: Resource("persistentvolumeclaims"), name, ..pod };
-                if self.after(&key.join().into(), fates)?.is_none_or(|it| it.is_terminating()) {
-                    missing.push(name.clone());
-                }
+        // A set that was scaled down has no pods for some of its claims.
+        let version = saved.items[id].selected.version;
+        for template in &object.claims {
+            let name = &format!("{template}-{}", set.name);
+            let claims = self.claims.get(&ObjectKey { resource: CLAIMS, name, ..set }.join());
+            names.extend(claims.into_iter().flatten().filter(|it| it.1 > version).map(|it| it.0));
+        }
+        let mut missing = Vec::new();
+        for name in names {
+            let key = ObjectKey { resource: CLAIMS, name, ..set };
+            if self.after(&key.join().into(), fates)?.is_none_or(|it| it.is_terminating()) {
+                missing.push(name.to_owned());
             }
         }
         Ok(missing)

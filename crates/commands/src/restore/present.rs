@@ -6,7 +6,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use bytes::Bytes;
 use kelson_api::etcdserverpb::RangeRequest;
 use kelson_api::mvccpb::KeyValue;
-use kelson_kubernetes::{Address, ObjectKey, Value, differs_in_intent};
+use kelson_kubernetes::{Address, ObjectKey, Value, differs_in_body, differs_in_intent};
 
 use super::index::digest;
 use super::live::{Live, failure};
@@ -70,6 +70,8 @@ pub(super) struct Present<'a, 'b> {
     versions: HashMap<Bytes, Option<Version>>,
     /// The selected keys whose content is the saved one.
     alike: HashSet<Id>,
+    /// The selected keys whose objects differ from the saved ones in more than their metadata and their status.
+    edited: HashSet<Id>,
     /// Whether the objects of a resource have a format. `None`: it has no objects.
     formats: HashMap<(String, Format), Option<bool>>,
 }
@@ -82,6 +84,7 @@ impl<'a, 'b> Present<'a, 'b> {
     ) -> Result<Self, String> {
         let mut versions = HashMap::new();
         let mut alike = HashSet::new();
+        let mut edited = HashSet::new();
         for ids in Vec::from_iter(saved.ids()).chunks(BATCH_KEYS) {
             pause.keep(live)?;
             let keys = Vec::from_iter(ids.iter().map(|id| saved.items[*id].key.clone()));
@@ -89,14 +92,14 @@ impl<'a, 'b> Present<'a, 'b> {
                 let item = &saved.items[id];
                 let version = kv.as_ref().map(|kv| version_now(live, kv, &item.version));
                 versions.insert(item.key.clone(), version.transpose()?);
-                if let Some(kv) = kv
-                    && saved.bytes(id)?.is_none_or(|bytes| !differs_in_intent(&bytes, &kv.value))
-                {
-                    alike.insert(id);
+                let Some(kv) = kv else { continue };
+                match saved.bytes(id)?.filter(|bytes| differs_in_intent(bytes, &kv.value)) {
+                    Some(bytes) => edited.extend(differs_in_body(&bytes, &kv.value).then_some(id)),
+                    None => alike.extend([id]),
                 }
             }
         }
-        Ok(Self { live, pause, saved, versions, alike, formats: HashMap::new() })
+        Ok(Self { live, pause, saved, versions, alike, edited, formats: HashMap::new() })
     }
 
     /// What the cluster has under a selected key.
@@ -106,6 +109,10 @@ impl<'a, 'b> Present<'a, 'b> {
 
     pub(super) fn differs(&self, id: Id) -> bool {
         !self.alike.contains(&id)
+    }
+
+    pub(super) fn is_edited(&self, id: Id) -> bool {
+        self.edited.contains(&id)
     }
 
     /// What the cluster has under any key.

@@ -60,7 +60,7 @@ pub(super) fn plan(
             _ => continue,
         };
         // Many creations must not push an overwrite out of the list.
-        let overwrites = !matches!(fate, Fate::Create | Fate::Wait);
+        let overwrites = *fate != Fate::Wait && plan.seen.contains_key(&id);
         counts[usize::from(overwrites)] += 1;
         if counts[usize::from(overwrites)] > limit(NAMED_MAX) {
             continue;
@@ -137,6 +137,12 @@ fn explain(plan: &Plan<'_>, id: Id, refusal: &Refusal, request: &Request<'_>) ->
     let undo = format!("kelson undo {}", saved.layout.words(&item.key, saved.kind(id)));
     match refusal {
         Refusal::Because(reason) => reason.clone(),
+        // A plain repetition would have two deletions to choose from, so the command names the interval.
+        Refusal::Dependent(dependent) => format!(
+            "it was recreated, and Kubernetes would delete {dependent} with the new one. To replace the new one, \
+             delete it with `kubectl delete --cascade=orphan`, and run: {}",
+            request.command
+        ),
         Refusal::Claims(names) => {
             let words = names.iter().map(|name| {
                 quoted(&format!("persistentvolumeclaim/{}", shown(name.as_bytes()))).into_owned()

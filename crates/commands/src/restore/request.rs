@@ -7,7 +7,7 @@ use std::path::Path;
 pub(crate) struct Policy {
     /// A named object that has changed since its saved version gets its saved content.
     pub(crate) reverts: bool,
-    /// The user has chosen a recovery point, so any object that differs from it is a conflict.
+    /// The user has chosen a recovery point, so even a namespace or a definition must have its content of that time.
     pub(crate) compares: bool,
     /// Conflicts are overwritten.
     pub(crate) overwrites: bool,

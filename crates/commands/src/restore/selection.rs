@@ -314,7 +314,8 @@ impl Keys {
         is_prefix: bool,
     ) -> Result<Self, Box<dyn Error>> {
         let mut plain = BTreeMap::new();
-        let mut objects = BTreeSet::new();
+        // Each key that may be an object, with whether its value is JSON.
+        let mut objects = BTreeMap::new();
         history.for_each(|row, kv| {
             // `--bump-revision` writes a row without a key.
             if kv.key.is_empty() || kv.key != name && !(is_prefix && kv.key.starts_with(name)) {
@@ -326,7 +327,7 @@ impl Keys {
                 // The row would stay in memory with a part of it.
                 let key = Bytes::copy_from_slice(&kv.key);
                 if kv.lease == 0 && key.starts_with(b"/") && Value::of(&kv.value) != Value::Other {
-                    objects.insert(key.clone());
+                    objects.insert(key.clone(), kv.value.starts_with(b"{"));
                 }
                 plain.insert(key, row.main);
             }
@@ -336,6 +337,9 @@ impl Keys {
         let index =
             if objects.is_empty() { Index::empty(history.first) } else { Index::read(history)? };
         let prefixes = index.prefixes();
+        // Other programs store JSON that resembles an object, too. Such a value counts only among a cluster's keys.
+        objects.retain(|key, is_json| !*is_json || Layout::is_of_cluster(&prefixes, key));
+        let mut objects = BTreeSet::from_iter(objects.into_keys());
         let layout = objects.iter().find_map(|key| Layout::of_key(&prefixes, key));
         let layout = layout.unwrap_or_else(Layout::plain);
         let is_of_other = |key: &Bytes| {

@@ -146,7 +146,7 @@ impl Wanted {
         let choice = match revisions.map(|it| (*it.start(), *it.end())) {
             Some((since, until)) => {
                 eprintln!(
-                    "Deletions since {}revisions {since} to {until} of {}.",
+                    "Selected deletions: {}revisions {since} to {until} of {}.",
                     when(since),
                     source.name()
                 );

@@ -590,7 +590,11 @@ fn a_namespace_that_exists_gets_its_missing_contents_but_no_pods_that_were_repla
     changed.iter().for_each(|key| {
         _ = store.put(key, with(store.read(key), "metadata.labels.new", "confidential"))
     });
-    store.undo(&["ns/shop", &snapshot, "--overwrite"]).ok();
+    let said = store.undo(&["ns/shop", &snapshot]).failure(1);
+    assert!(
+        said.contains("secret shop/of-web: it has changed") && !said.contains("namespace shop:"),
+        "{said}"
+    );
     let said = store.undo(&["ns/shop", &before]).failure(1);
     has_all(&said, &["namespace shop: it has changed", "secret shop/of-web: it has changed"]);
     assert!(changed.iter().all(|key| store.get(key).contains("confidential")));
@@ -658,7 +662,7 @@ fn recreated_objects_are_named_and_one_flag_replaces_them() {
         with(object("ConfigMap", "adopted", None), "metadata.ownerReferences", owner),
     );
     let refusal = store.undo(&["ns/shop", "--overwrite", "--dry-run"]).failure(1);
-    has_all(&refusal, &["the garbage collector would delete configmap shop/adopted"]);
+    has_all(&refusal, &["Kubernetes would delete configmap shop/adopted"]);
     store.delete(&[adopted]);
     // The owners of the encrypted Secret are not known, so the Deployment is replaced only without it.
     has_all(
@@ -957,4 +961,82 @@ fn inspect_reads_a_repository_and_one_of_its_backups() {
         let said = kelson(["inspect".as_ref(), path.as_os_str()]).ok();
         assert!(said.starts_with("4 keys with"), "{said}");
     }
+}
+
+#[test]
+fn a_stateful_set_without_pods_does_not_come_back_without_its_claims() {
+    let store = Store::start(&[]);
+    let keys = ["statefulsets/shop/db", "persistentvolumeclaims/shop/data-db-0"];
+    let set = with(object("StatefulSet", "db", None), "apiVersion", "apps/v1");
+    store.put(keys[1], object("PersistentVolumeClaim", "data-db-0", None));
+    store.put(
+        keys[0],
+        with(set, "spec.volumeClaimTemplates", json!([{"metadata": {"name": "data"}}])),
+    );
+    store.delete(&keys);
+    let refusal = store.undo(&["-n=shop", "sts/db"]).failure(1);
+    store.follow(refusal.split_once("would start with empty ones").expect("is refused").1).ok();
+    assert_eq!(store.exist(keys), [true; 2]);
+}
+
+#[test]
+fn a_change_of_a_terminating_object_is_not_reverted_unasked() {
+    let store = Store::start(&[]);
+    let key = "persistentvolumes/disk";
+    let policy = "spec.persistentVolumeReclaimPolicy";
+    store.put(key, with(object("PersistentVolume", "disk", None), policy, "Delete"));
+    store.mark(key);
+    store.put(key, with(store.read(key), policy, "Retain"));
+    let refusal = store.undo(&["pv/disk"]).failure(1);
+    assert!(store.get(key).contains("Retain"), "{refusal}");
+    let said = store.follow(refusal.split_once("and run:").expect("a command").1);
+    has_all(&said.err, &["Retain", "Delete"]);
+    assert!(!store.get(key).contains("deletionTimestamp"), "{said:?}");
+}
+
+/// The token controller deletes a token whose account has another UID.
+#[test]
+fn a_token_comes_back_only_with_its_account() {
+    let store = Store::start(&[]);
+    let keys = ["serviceaccounts/shop/default", "secrets/shop/token"];
+    let account = object("ServiceAccount", "default", None);
+    let annotations = json!({
+        "kubernetes.io/service-account.name": "default",
+        "kubernetes.io/service-account.uid": "ServiceAccount-default",
+    });
+    store.put(keys[0], &account);
+    store.put(keys[1], with(object("Secret", "token", None), "metadata.annotations", annotations));
+    store.delete(&keys);
+    store.put(keys[0], with(account.clone(), "metadata.uid", "new"));
+    let refusal = store.undo(&["-n=shop", "sa/default"]).failure(1);
+    store.follow(refusal.split_once("and run:").expect("a command").1).ok();
+    assert_eq!((store.read(keys[0]), store.exist(keys)), (account, [true; 2]));
+}
+
+#[test]
+fn the_advice_for_a_recreated_owner_works_as_printed() {
+    let store = Store::start(&[]);
+    store.deploy();
+    store.delete(&WEB);
+    let other = with(object("Deployment", "web", None), "spec.replicas", 2);
+    store.put(WEB[0], with(other, "metadata.uid", "new"));
+    let owners = json!([{"kind": "Deployment", "name": "web", "uid": "new"}]);
+    store.put(
+        "secrets/shop/owned",
+        with(object("Secret", "owned", None), "metadata.ownerReferences", owners),
+    );
+    let refusal = store.undo(&["-n=shop", "deploy/web", "--overwrite"]).failure(1);
+    store.delete(&WEB[..1]);
+    store.follow(refusal.split_once("--cascade=orphan").expect("is refused").1).ok();
+    assert_eq!(store.read(WEB[0]), object("Deployment", "web", None));
+}
+
+#[test]
+fn json_of_another_program_is_a_plain_key_even_if_it_resembles_an_object() {
+    let store = Store { prefix: "/app", ..Store::start(&[]) };
+    store.put("configs/x", object("Thing", "x", None));
+    store.delete(&["configs/x"]);
+    store.ctl(&["backup", "now"]);
+    store.restore(&["--before-delete=/app/configs/x"]).ok();
+    assert_eq!(store.read("configs/x"), object("Thing", "x", None));
 }

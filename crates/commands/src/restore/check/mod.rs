@@ -47,6 +47,8 @@ pub(super) enum Refusal {
     Doubt(Doubt),
     /// The names of the missing claims of a StatefulSet.
     Claims(Vec<String>),
+    /// The object was recreated, and this other object has the new one as its owner.
+    Dependent(String),
     /// The reason, and what the user can do.
     Because(String),
 }
@@ -91,6 +93,8 @@ pub(super) struct Facts<'a> {
     pub(super) now: Option<&'a Version>,
     /// Whether that differs from the saved version in more than its status and its identity.
     pub(super) differs: bool,
+    /// Whether that differs from the saved version in more than its status and its metadata.
+    pub(super) is_edited: bool,
     /// Its lease has ended.
     pub(super) has_expired: bool,
     /// Its namespace and its definition.
@@ -199,6 +203,13 @@ fn by_itself(facts: &Facts<'_>, key: &ObjectKey<'_>, policy: Policy) -> Fate {
             false => Fate::Exists,
         };
     }
+    // An operator may have given a terminating volume the policy `Retain`. The spec of a namespace has only finalizers.
+    if now.value.is_terminating() && facts.is_edited && key.resource.0 != "namespaces" {
+        return conflict(
+            "it is terminating, and was changed after its saved version",
+            Fate::Create,
+        );
+    }
     if now.value.is_marked() {
         return Fate::Create;
     }
@@ -230,7 +241,7 @@ fn by_itself(facts: &Facts<'_>, key: &ObjectKey<'_>, policy: Policy) -> Fate {
         Fate::Exists
     } else if policy.reverts && is_meant && selected.role != Role::Linked {
         Fate::Revert
-    } else if policy.compares {
+    } else if policy.compares || is_meant {
         conflict("it has changed", Fate::Revert)
     } else {
         Fate::Exists
@@ -266,10 +277,7 @@ fn obstacle(facts: &Facts<'_>, key: &ObjectKey<'_>, fate: &Fate) -> Option<Fate>
         return Some(Fate::Refused(Refusal::Claims(facts.missing_claims.clone())));
     }
     if let Some(dependent) = facts.present_dependent.as_ref() {
-        return Some(refused(format!(
-            "it was recreated, and the garbage collector would delete {dependent} with the new one. To replace the new \
-             one, delete it with `kubectl delete --cascade=orphan`, and repeat the command"
-        )));
+        return Some(Fate::Refused(Refusal::Dependent(dependent.clone())));
     }
     if let Some((address, other)) = &facts.taken_address {
         return Some(refused(format!(
