@@ -123,7 +123,7 @@ enum Command {
         old: Option<PathBuf>,
     },
     /// Timings beside real etcd
-    Compare(compare::Args),
+    Compare(Box<compare::Args>),
     /// Timings of single parts
     Bench { names: Vec<String> },
     /// Mutants for `jepsen mutants`
@@ -183,7 +183,7 @@ fn run(command: Command) -> Result<(), String> {
         Command::Migrations(it) => versions::migrations(&it.server.path()?, &it.versions),
         Command::Operator { flags } => faults::operator(&flags),
         Command::Upgrade { old } => faults::upgrade(old),
-        Command::Compare(args) => compare::run(args),
+        Command::Compare(args) => compare::run(*args),
         Command::Bench { names } => bench::run(&names),
         Command::Mutants(Check { check: true }) => mutants::check(),
         Command::Mutants(Check { check: false }) => mutants::build(),

@@ -11,6 +11,7 @@ mod clients;
 mod columns;
 mod everyday;
 mod failover;
+mod floods;
 mod join;
 mod kube;
 mod million;
@@ -45,7 +46,7 @@ const KEYS: u64 = 100_000;
 type Measure = fn(&Options) -> Result<(), Box<dyn std::error::Error>>;
 
 /// The measurements that print tables of their own.
-const TABLES: [(&str, Measure); 11] = [
+const TABLES: [(&str, Measure); 12] = [
     (ordinary::NAME, ordinary::measure),
     (scale::NAME, |options| Ok(scale::measure(options)?)),
     (overload::NAME, overload::measure),
@@ -57,13 +58,14 @@ const TABLES: [(&str, Measure); 11] = [
     (replay::NAME, replay::measure),
     (resume::NAME, resume::measure),
     (failover::NAME, failover::measure),
+    (floods::NAME, floods::measure),
 ];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The works. `load` and `size` draw plots in target/compare, and `ordinary`, `scale`, `overload`, `clients`,
-    /// `kube`, `everyday`, `pods`, `resume`, `failover`, `rollback-window` and `replay` print tables of
-    /// their own
+    /// `kube`, `everyday`, `pods`, `resume`, `failover`, `floods`, `rollback-window` and `replay` print tables
+    /// of their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,
     /// Rounds are repeated until the next one would not end within this time
@@ -84,7 +86,7 @@ pub(crate) struct Args {
     /// Number of members for `ordinary`, `rollback-window` and `replay`; `failover` has at least three
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     members: u8,
-    /// Gives `kube`, `everyday`, `pods` and the `replay` to only one of the two
+    /// Gives `kube`, `everyday`, `pods`, `floods` and the `replay` to only one of the two
     #[arg(long, value_parser = ["etcd", "Kelson"])]
     only: Option<String>,
     /// After the `replay`, looks for the largest Kubernetes cluster that each carries
@@ -102,6 +104,8 @@ pub(crate) struct Args {
     replay: replay::Settings,
     #[command(flatten)]
     failover: failover::Settings,
+    #[command(flatten)]
+    floods: floods::Settings,
 }
 
 /// What to measure, and with which binaries.
@@ -120,6 +124,7 @@ struct Options {
     ordinary: ordinary::Settings,
     replay: replay::Settings,
     failover: failover::Settings,
+    floods: floods::Settings,
 }
 
 /// A binary to measure.
@@ -238,6 +243,7 @@ impl Options {
             ordinary,
             replay,
             failover,
+            floods,
         }: Args,
     ) -> Result<Options, String> {
         let folder = peers.map_or_else(peers::ensure_measured, Ok)?;
@@ -254,6 +260,7 @@ impl Options {
             ordinary,
             replay,
             failover,
+            floods,
             pair: [
                 Peer { name: "etcd", binary: folder.join("etcd") },
                 Peer { name: "Kelson", binary },
