@@ -48,6 +48,8 @@ type shop struct {
 	probes          int
 	managers        int
 	managerFlags    []string
+	// storeFlags and serverFlags override the flags of the member and of the apiserver.
+	storeFlags, serverFlags []string
 }
 
 // withQuickElection runs one controller manager with a short Lease, so that a pause takes less time.
@@ -64,13 +66,13 @@ func newShop(t *testing.T, store, encrypted string, setups ...func(*shop)) *shop
 	}
 	s.world = newWorld(t, 1, plain, func(w *world) {
 		// With small transactions, a kill can come between two of them.
-		w.members[0].flags = []string{"--max-txn-ops=3"}
+		w.members[0].flags = append([]string{"--max-txn-ops=3"}, s.storeFlags...)
 		if store == "etcd" {
 			w.members[0].program = binary(t, "ETCD_BIN", "../../target/peers/bin/etcd")
 		} else {
 			w.members[0].flags = append(w.members[0].flags, "--backup-to="+s.backups, "--backup-lag=1s")
 		}
-		w.apiserverFlags = []string{"--etcd-compaction-interval=0", "--event-ttl=1h"}
+		w.apiserverFlags = append([]string{"--etcd-compaction-interval=0", "--event-ttl=1h"}, s.serverFlags...)
 		if encrypted != "" {
 			w.apiserverFlags = append(w.apiserverFlags, "--encryption-provider-config="+writeFile(t, w, "encryption.json", `{
 				"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration",

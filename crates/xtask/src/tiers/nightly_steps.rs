@@ -35,7 +35,7 @@ pub(super) const STEPS: [NightlyStep; 24] = [
     ("kube-failover", |_| kube::test(&shipped()?, "TestFailover")),
     ("kube-undelete", |_| {
         peers::ensure_with_packages()?;
-        kube::with_controllers(&shipped()?, "TestUndelete")
+        kube::with_controllers(&shipped()?, "TestUndelete|TestFloods")
     }),
     ("status-page", |_| kube::test(&build_fast(&[])?, "TestStatusPage")),
     ("migrations", |_| versions::migrations(&shipped()?, &[])),
