@@ -1,4 +1,6 @@
-//! Whether a member can write backups, and on duty, which one is the newest. It tells both with each answer to a probe.
+//! Tracks whether this member can write backups and, while it is on duty (responsible for the
+//! backups), which backup is the newest. The member reports both in the headers of each probe
+//! reply.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,17 +14,19 @@ const HEADER: &str = "kelson-backups";
 const NEWEST_HEADER: &str = "kelson-newest-backup";
 /// How long a job must have failed before another member takes over.
 const GIVE_UP: Duration = Duration::from_secs(15);
-/// After this time without an attempt, the member tries again. Longer than the pause between retries.
+/// A failure is forgotten after this time without an attempt, so that the member can take the duty
+/// and try again. This is longer than the pause between retries.
 const FORGET: Duration = Duration::from_secs(660);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum BackupAbility {
-    /// Also of earlier versions.
+    /// The member has reported nothing. Earlier versions of Kelson never report an ability.
     #[default]
     Unknown,
-    /// It can read the repository, while another member fails.
+    /// The member can read the repository. This is reported only while the backups of another
+    /// member fail.
     Ready,
-    /// Also of members without `--backup-to`.
+    /// The member's backups fail, or the member has no `--backup-to`.
     Failing,
 }
 
@@ -57,11 +61,13 @@ pub(super) struct BackupHealth {
     lacks_schedule: Mutex<bool>,
     /// The name of the newest verified backup, while this member is on duty.
     newest: Mutex<Option<String>>,
-    /// The last such name that another member has told.
+    /// The name of the newest verified backup, as another member last reported it.
     heard: Mutex<Option<String>>,
-    /// Why the repository of this member lacks that backup.
+    /// The reason why the newest backup of the member on duty cannot be found in this member's
+    /// repository.
     unshared: Mutex<Option<String>>,
-    /// The retention that this member has followed last, if its own flags keep less.
+    /// The retention policy that this member applied last, if that policy keeps more backups than
+    /// the member's own flags would.
     held_retention: Mutex<Option<String>>,
 }
 
@@ -96,7 +102,7 @@ impl BackupHealth {
         }
     }
 
-    /// What was heard since the last call.
+    /// Takes the name of the newest backup that another member has reported since the last call.
     pub(super) fn take_heard(&self) -> Option<String> {
         self.heard.lock().take()
     }
@@ -121,7 +127,8 @@ impl BackupHealth {
         *self.lacks_schedule.lock() = true;
     }
 
-    /// For how long a job has failed, if that is more than a hiccup.
+    /// Returns how long a backup job has been failing, or `None` if no job has failed for at least
+    /// [`GIVE_UP`].
     pub(super) fn failing_for(&self) -> Option<Duration> {
         let failures = self.failures.lock();
         let lasting = failures

@@ -1,5 +1,6 @@
-//! Which member makes the backups, what it knows about its cluster, and how it reports that they fail.
-//! The other modules call it the leader.
+//! Decides which member is on duty, that is, responsible for making the backups. Also collects the
+//! facts about the cluster that a backup records, and reports failures. The other backup modules
+//! call the member on duty the leader, because it usually is the Raft leader.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,16 +23,17 @@ use super::health::{BackupAbility, BackupHealth};
 use crate::app::App;
 use crate::events::tell;
 
-/// Pause after the first failure. It doubles with each further one.
+/// The pause after the first failure. The pause doubles with each further failure.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 
-/// Longer than the retries of the member on duty, so that it mostly keeps the duty after an outage of the repository.
+/// How often a standby member checks the repository. This is longer than the retry pauses of the
+/// member on duty, so that member usually keeps the duty after an outage of the repository.
 const STAND_BY_RETRY: Duration = Duration::from_secs(120);
 
 /// How often a member checks whether its duty or its cluster has changed.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The voters that run Kelson and answer, by id.
+/// Returns the backup ability of each reachable voter that runs Kelson, by member id.
 fn candidates(state: &BackupState) -> BTreeMap<u64, BackupAbility> {
     let app = &state.app;
     let own = app.node.status().member_id;
@@ -43,8 +45,9 @@ fn candidates(state: &BackupState) -> BTreeMap<u64, BackupAbility> {
     kelsons.filter_map(|id| Some((id, ability(id)?))).collect()
 }
 
-/// Whether this member makes the backups. That is the leader's duty, or while an etcd leads, that of
-/// the first candidate. If that member fails, the first one that can read the repository stands in.
+/// Whether this member makes the backups. The Raft leader makes them or, while an etcd member
+/// leads, the candidate with the lowest id. If the backups of that member fail, the first candidate
+/// that can read the repository takes over.
 pub(super) fn is_on_duty(state: &BackupState) -> bool {
     let app = &state.app;
     let status = app.node.status();
@@ -60,7 +63,8 @@ pub(super) fn is_on_duty(state: &BackupState) -> bool {
     substitute.map(|(id, _)| *id).or(first) == Some(status.member_id)
 }
 
-/// While some member fails, finds out whether this one could take over. `reads_repository` blocks.
+/// While the backups of some member fail, checks whether this member could take over.
+/// `reads_repository` may block.
 pub(super) async fn stand_by(
     state: Arc<BackupState>,
     reads_repository: impl Fn() -> bool + Clone + Send + 'static,
@@ -76,7 +80,8 @@ pub(super) async fn stand_by(
     }
 }
 
-/// Waits until this member makes the backups. Returns false if it stops instead.
+/// Waits until this member is responsible for the backups. Returns false if the member shuts down
+/// first.
 pub(super) async fn until_on_duty(state: &BackupState) -> bool {
     let app = &state.app;
     let mut status = app.node.watch_status();
@@ -91,7 +96,7 @@ pub(super) async fn until_on_duty(state: &BackupState) -> bool {
     !*app.stopping.borrow()
 }
 
-/// Whether this member stops, or is not on duty.
+/// Whether backup work must end, because this member is shutting down or is not on duty.
 pub(super) fn must_end(state: &BackupState) -> bool {
     *state.app.stopping.borrow() || !is_on_duty(state)
 }
@@ -103,7 +108,8 @@ pub(super) fn shares_disk(app: &App, dir: &Path) -> bool {
     data.is_some() && data == disk(dir)
 }
 
-/// The error of work that needs room on the disk of the member's data, if that has none to spare.
+/// Returns an error if the disk with the member's data is nearly full. Call it before work that
+/// needs space on that disk.
 pub(super) fn check_disk(app: &App) -> io::Result<()> {
     match app.node.is_short_of_disk() {
         true => Err(io::Error::other("it is on the disk of this member, which is nearly full")),
@@ -115,7 +121,8 @@ pub(super) fn cluster(app: &App) -> Cluster {
     let own = hex::encode(app.node.storage_uuid());
     let status = app.node.status();
     let mut members = app.reader.members();
-    // A member publishes its client URLs when it starts. The first backup may be faster.
+    // A member publishes its client URLs when it starts. The first backup may run before this
+    // member has done so, so this member is always included.
     members.retain(|member| !member.client_ur_ls.is_empty() || member.id == status.member_id);
     let others = members.iter().filter_map(|member| app.reader.storage_uuid(member.id));
     let others = others.map(hex::encode).filter(|id| *id != own);
@@ -128,13 +135,14 @@ pub(super) fn cluster(app: &App) -> Cluster {
     }
 }
 
-/// Returns a time once this member has everything that was acknowledged before it.
+/// Returns the time of the call, once this member has applied every write that was acknowledged
+/// before that time.
 pub(super) async fn caught_up(app: &App) -> io::Result<UtcTime> {
     let now = UtcTime::now();
     app.node.read_barrier().await.map(|_| now).map_err(|error| io::Error::other(error.text()))
 }
 
-/// Like [`caught_up`], and tells `current_timeline` if another member leads.
+/// Like [`caught_up`], but also records in `current_timeline` when another member is the leader.
 async fn confirm(app: &App, current_timeline: &CurrentTimeline) -> io::Result<UtcTime> {
     let term = app.node.status().term;
     let now = caught_up(app).await?;
@@ -145,7 +153,7 @@ async fn confirm(app: &App, current_timeline: &CurrentTimeline) -> io::Result<Ut
     Ok(now)
 }
 
-/// Ends once `current_timeline` knows of another leader.
+/// Waits until another member is confirmed as the leader and `current_timeline` has recorded that.
 pub(super) async fn await_other_leader(app: App, current_timeline: Arc<CurrentTimeline>) {
     let mut status = app.node.watch_status();
     while !current_timeline.has_followed()
@@ -157,13 +165,14 @@ pub(super) async fn await_other_leader(app: App, current_timeline: Arc<CurrentTi
     }
 }
 
-/// Records in the state whether the cluster makes backups, so that any member can report their end.
+/// Records in the replicated state whether the cluster is expected to make backups, so that any
+/// member can report that backups have stopped.
 pub(super) async fn set_expected(app: &App, is_expected: bool) -> Result<(), ProposeError> {
     let checkpoints = vec![if is_expected { BACKUPS_ON } else { BACKUPS_OFF }];
     app.node.propose(Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })).await.map(drop)
 }
 
-/// Does blocking work as this member.
+/// Runs the blocking `work` with a [`Member`] that describes this member.
 pub(super) fn as_member<T>(
     app: &App,
     current_timeline: &CurrentTimeline,
@@ -178,9 +187,9 @@ pub(super) fn as_member<T>(
     })
 }
 
-/// The failures since the last success. Each is logged once, however often it repeats.
+/// Tracks the failures of a job since its last success. An error that repeats is logged only once.
 pub(super) struct Failures {
-    /// What failed, and what works again.
+    /// The log messages for a failure and for the recovery from it.
     texts: (&'static str, &'static str),
     health: Arc<BackupHealth>,
     last: String,
@@ -189,7 +198,7 @@ pub(super) struct Failures {
 }
 
 impl Failures {
-    /// No pause is longer than `longest`.
+    /// `longest` is the upper limit of the pause between retries.
     pub(super) fn new(
         state: &BackupState,
         texts: (&'static str, &'static str),
@@ -199,7 +208,7 @@ impl Failures {
         Self { texts, health, last: String::new(), pause: Duration::ZERO, longest }
     }
 
-    /// Returns the pause until the next attempt.
+    /// Records a failure, and returns the pause until the next attempt.
     pub(super) fn add(&mut self, error: String) -> Duration {
         self.health.record_failure(self.texts.0);
         if self.last != error {

@@ -1,21 +1,22 @@
 //! Metrics of scheduled backups. They exist only on members that have `--backup-to`, so that an
-//! alert can tell a missing backup from one that nobody wants.
+//! alert can tell a missing backup from a member on which backups are not configured.
 
 use prometheus::{IntCounter, IntGauge};
 
 use crate::metrics::MetricFactory;
 
-/// What this member knows about the backups of its cluster. Only the leader looks at them.
+/// The metrics of the cluster's backups. Only the member on duty inspects the backups and updates
+/// these metrics.
 pub(super) struct BackupMetrics {
-    /// `kelson_backup_interval_seconds`.
+    /// `kelson_backup_interval_seconds`: the time between two scheduled backups.
     pub(super) interval: IntGauge,
     /// `kelson_backup_verified_timestamp_seconds`: when the newest verified backup was begun.
     pub(super) verified_time: IntGauge,
-    /// `kelson_backup_verified_revision`: its revision.
+    /// `kelson_backup_verified_revision`: the revision of the newest verified backup.
     pub(super) verified_revision: IntGauge,
     /// `kelson_backup_failures_total`: failed attempts.
     pub(super) failures: IntCounter,
-    /// `kelson_backup_gaps`: stretches between the backups whose changes are missing.
+    /// `kelson_backup_gaps`: the number of intervals between the backups whose changes are missing.
     pub(super) gaps: IntGauge,
 }
 
@@ -45,9 +46,9 @@ impl BackupMetrics {
     }
 }
 
-/// What this member knows about the changes that are saved between backups.
+/// The metrics of the changes that are saved between backups.
 pub(super) struct ChangeMetrics {
-    /// `kelson_backup_changes_timestamp_seconds`: until when all changes are saved.
+    /// `kelson_backup_changes_timestamp_seconds`: the Unix time up to which all changes are saved.
     pub saved_time: IntGauge,
 }
 

@@ -1,11 +1,13 @@
-//! Scheduled backups (`--backup-to`). The leader writes a snapshot, reads it back and checks it, and then
-//! removes the oldest ones. If something fails, it says so and tries again; the member goes on serving.
+//! Scheduled backups (`--backup-to`). The member on duty, usually the leader, writes a snapshot,
+//! reads it back to verify it, and then removes the oldest backups. If a step fails, the member
+//! logs the error and retries, and continues to serve clients.
 //!
-//! - `leader`: which member makes the backups, and what it knows about its cluster and its failures.
-//! - `sharing` finds out whether this member has the same repository as that one.
+//! - `leader` decides which member is on duty, and reports failures.
+//! - `sharing` checks that this member uses the same repository as the member on duty.
 //! - `task` decides when the changes between two backups are saved.
 //! - `schedule` decides when a backup is due.
-//! - `health` tracks this member's failures, and exchanges them with the other members in probe replies.
+//! - `health` tracks this member's failures, and exchanges them with the other members in probe
+//!   replies.
 //! - `service` serves `kelson backup now` and `off`.
 //! - `metrics` and `report` show the state of the backups to operators.
 
@@ -31,8 +33,9 @@ use metrics::{BackupMetrics, ChangeMetrics};
 pub(crate) use report::report;
 pub(crate) use schedule::{BackupTasks, Backups, Schedule};
 
-/// The state of this member's backups, and what it needs to decide which member makes them. A member
-/// without `--backup-to` has this state too, and reports to the others that it cannot make backups.
+/// The state of this member's backups, and what it needs to decide which member makes them. A
+/// member without `--backup-to` has this state too, and reports to the others that it cannot make
+/// backups.
 pub(crate) struct BackupState {
     app: App,
     probes: Arc<Probes>,
@@ -81,7 +84,8 @@ impl BackupState {
         self.metrics.get_or_init(|| BackupMetrics::new(&self.app.metrics.factory()))
     }
 
-    /// The metrics of changes that are saved between backups. They are exported from the first call on.
+    /// The metrics of changes that are saved between backups. They are exported from the first call
+    /// on.
     fn change_metrics(&self) -> &ChangeMetrics {
         self.change_metrics.get_or_init(|| ChangeMetrics::new(&self.app.metrics.factory()))
     }

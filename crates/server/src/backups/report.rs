@@ -9,7 +9,8 @@ use kelson_report::model::Backups;
 use super::BackupState;
 use super::leader::is_on_duty;
 
-/// Returns `None` without `--backup-to`. `now` is in milliseconds since 1970. Reads files, so it may block.
+/// Returns `None` without `--backup-to`. `now` is in milliseconds since 1970. Reads files, so it
+/// may block.
 pub(crate) fn report(state: &BackupState, config: &Config, now: i64) -> Option<Backups> {
     let backups = (!config.backup_to.is_empty()).then(|| state.metrics())?;
     Some(Backups {
@@ -28,7 +29,8 @@ pub(crate) fn report(state: &BackupState, config: &Config, now: i64) -> Option<B
     })
 }
 
-/// The flags that all members should have in common. Paths may differ, so the key file stands for its keys.
+/// Returns the backup flags that should be equal on all members. The path of the key file may
+/// differ between members, so the fingerprints of its keys are returned instead.
 fn backup_flags(config: &Config) -> BTreeMap<String, String> {
     let is_common = |name: &str| {
         name.starts_with("backup-keep") || ["backup-interval", "backup-lag"].contains(&name)

@@ -1,5 +1,5 @@
-//! Decides when a backup is due. The repository itself tells when the last one was made, so that a new
-//! leader makes none too early.
+//! Decides when a backup is due. The time of the last backup is read from the repository, so that a
+//! new leader does not make the next backup too early.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,21 +29,24 @@ use super::task::{self, Saved};
 
 /// By how much the clocks of the members may differ without a warning.
 const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
-/// How long a member that stops waits for its changes to be saved.
+/// How long a member that is shutting down waits for its changes to be saved.
 const STOP_WAIT: Duration = Duration::from_secs(3);
 /// How long a restored member waits for the highest revision in the repository.
 const CATALOG_WAIT: Duration = Duration::from_secs(10);
-/// Bytes between two pauses of the work.
+/// The number of bytes that a backup processes between two calls of the throttle.
 const STEP: u64 = 256 << 10;
 /// Longest pause after a failure.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// How often the leader checks whether a directory has lost something.
+/// How often the leader checks a repository in a directory for missing files.
 const DIR_CHECK: Duration = Duration::from_secs(30);
-/// The same for a bucket, whose requests cost money.
+/// How often the leader checks a repository in a bucket for missing files. Requests to a bucket
+/// cost money.
 const BUCKET_CHECK: Duration = Duration::from_secs(300);
-/// From one backup to the next, this time or two intervals count as age at most.
+/// For retention, the time between two consecutive backups counts as at most this long, or as two
+/// intervals if that is longer.
 const AGE_STEP: Duration = Duration::from_secs(3600);
-/// Memory for the changes of leases and users that a leader may have to save: about 100,000. Unit: bytes.
+/// The size of the in-memory journal of lease and user changes that a leader may have to save. It
+/// holds about 100,000 changes. Unit: bytes.
 const JOURNAL_BYTES: usize = 16 << 20;
 
 /// Where backups go, and how often.
@@ -53,16 +56,18 @@ pub(crate) struct Schedule {
     to: String,
     bucket: BucketSettings,
     key_file: String,
-    /// A backup is decompressed here for its verification, if it is encrypted or in a bucket.
+    /// An encrypted backup, or a backup in a bucket, is decompressed in this directory to be
+    /// verified.
     data_dir: PathBuf,
     interval: Interval,
     keep: Keep,
-    /// How old a change may be before it is saved; zero: changes are not saved between backups.
+    /// The maximum time until a change is saved. If it is zero, changes are not saved between
+    /// backups.
     lag: Duration,
 }
 
 impl Schedule {
-    /// Reads the flags. `None`: no backups are wanted.
+    /// Reads the schedule from the flags. Returns `None` without `--backup-to`.
     #[must_use]
     pub(crate) fn from_flags(config: &Config) -> Option<Self> {
         let is_wanted = !config.backup_to.is_empty();
@@ -95,19 +100,21 @@ impl Schedule {
         })
     }
 
-    /// How often a member checks whether the repository has lost something.
+    /// How often a member checks the repository for missing files.
     fn check(&self) -> Duration {
         if self.to.starts_with("s3://") { BUCKET_CHECK } else { DIR_CHECK }
     }
 
-    /// Opened again each time, so that new credentials, certificates and keys count.
+    /// Opens the repository. It is reopened for each use, so that new credentials, certificates and
+    /// keys take effect.
     fn repository(&self) -> Result<Repository, BackupError> {
         Repository::open(&self.to, &self.bucket, &self.key_file, &Handle::current())
     }
 }
 
-/// The time from the oldest of so many scheduled backups to the newest. Others in between must not shorten it. Of a
-/// cron line with uneven pauses, it is the average.
+/// Returns the time from the oldest to the newest of `count` scheduled backups. Retention covers at
+/// least this time, so that additional backups in between do not shorten the history. For a cron
+/// expression with uneven intervals, the result is an average.
 fn span(interval: &Interval, count: usize) -> Duration {
     const RUNS: u32 = 1000;
     let now = UtcTime::now().seconds();
@@ -118,10 +125,10 @@ fn span(interval: &Interval, count: usize) -> Duration {
         .saturating_mul(u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX))
 }
 
-/// A backup that somebody has asked for.
+/// A request for an immediate backup, from `kelson backup now`.
 struct Order {
     lowers_protection: bool,
-    /// Gets its name and its timeline, or why it has failed.
+    /// Receives the name and the timeline of the new backup, or the error.
     answer: oneshot::Sender<Result<(String, String), String>>,
 }
 
@@ -198,8 +205,8 @@ impl Backups {
         (Self { state: Arc::clone(state), schedule, saved, requests, orders }, tasks)
     }
 
-    /// The highest revision in the repository. Returns 0 if the repository cannot be read in time, because an
-    /// unreachable repository must not keep a restored cluster from serving.
+    /// The highest revision in the repository. Returns 0 if the repository cannot be read in time,
+    /// because an unreachable repository must not keep a restored cluster from serving.
     pub(crate) async fn highest_revision(&self) -> i64 {
         let schedule = self.schedule.clone();
         let read = tokio::task::spawn_blocking(move || Catalog::read(&schedule.repository()?));
@@ -216,7 +223,8 @@ impl Backups {
         0
     }
 
-    /// Makes a backup, and returns its name and its timeline. `None`: another member makes the backups.
+    /// Makes a backup, and returns its name and its timeline. Returns `None` if another member
+    /// makes the backups.
     pub(crate) async fn make_now(
         &self,
         lowers_protection: bool,
@@ -239,20 +247,22 @@ impl Backups {
         }
     }
 
-    /// Saves the changes up to now, so that none is missing before the last backup.
+    /// Saves all changes up to the current revision, so that the saved changes have no gap before
+    /// the newest backup.
     async fn save_all(&self) -> Result<(), String> {
         let revision = self.state.app.reader.revision();
         let is_saved =
             || matches!(*self.saved.borrow(), Saved::Until(saved) if saved.revision >= revision);
         let (request, is_done) = oneshot::channel();
-        // Without a change log, nobody takes the request.
+        // If changes are not saved between backups, the request channel has no receiver and the
+        // send fails.
         let has_worked =
             self.requests.send(request).await.is_err() || is_done.await.is_err() && is_saved();
         let failure = "the backup is verified, but the changes before it are not saved: the member's log says why";
         has_worked.then_some(()).ok_or(failure.to_owned())
     }
 
-    /// Saves the changes at once, if this member is the one to do so.
+    /// Saves the pending changes immediately, if this member is responsible for saving them.
     pub(crate) async fn save_changes(&self) {
         let is_needless = |saved: &Saved| match saved {
             Saved::Unknown => !is_on_duty(&self.state),
@@ -281,7 +291,7 @@ impl Backups {
     }
 }
 
-/// Makes the backups.
+/// The task that makes each scheduled or requested backup while this member is on duty.
 #[derive(Clone)]
 struct Maker {
     state: Arc<BackupState>,
@@ -301,7 +311,8 @@ impl Maker {
         let mut order = None::<Order>;
         let mut told = BTreeSet::new();
         while until_on_duty(&self.state).await {
-            // A backup before the first saved change would not lead to it.
+            // Wait until the saving of changes has begun. A backup made earlier would not connect
+            // to the first saved change.
             let until = match saved.wait_for(|saved| *saved != Saved::Unknown).await.as_deref() {
                 Ok(Saved::Until(position)) => Some(*position),
                 _ => None,
@@ -319,7 +330,7 @@ impl Maker {
                 .await
                 .unwrap_or_else(|error| Err(error.to_string()));
             if seen.is_err() && must_end(&self.state) {
-                // Another leader goes on with the backups.
+                // The next member on duty continues the backups.
                 order = None;
                 continue;
             }
@@ -339,7 +350,8 @@ impl Maker {
             let pause = match rest {
                 Ok(rest) => {
                     failures.end();
-                    // A backup that takes longer than the interval must not be followed by the next at once.
+                    // A backup that takes longer than the interval must not be followed by the next
+                    // at once.
                     if rest.is_zero() {
                         interval.rest(rest, UtcTime::now().seconds())
                     } else {
@@ -358,13 +370,14 @@ impl Maker {
                 Some(new) = orders.recv() => order = Some(new),
             }
             if !is_on_duty(&self.state) {
-                // This member would not see them go.
+                // A member that is off duty would not notice when the gaps disappear.
                 metrics.gaps.set(0);
             }
         }
     }
 
-    /// Ends early if the members change, because the newest record has to name them.
+    /// Sleeps for `pause`. Returns early if the membership changes, because the record of the
+    /// newest backup must list the current members.
     async fn pause(&self, pause: Duration, members: &Cluster) {
         let until = Instant::now() + pause;
         while Instant::now() < until && cluster(&self.state.app) == *members {
@@ -373,14 +386,15 @@ impl Maker {
         }
     }
 
-    /// The time until the next backup is due. A clock that jumps makes one due, because the distance is
-    /// then large.
+    /// Returns the time until the next backup is due. A clock jump in either direction makes a
+    /// backup due, because the distance from `last` is then large.
     fn rest(&self, last: UtcTime) -> Duration {
         let now = UtcTime::now();
         self.schedule.interval.rest(last.distance(now), now.seconds())
     }
 
-    /// One cycle in the repository, with a backup if one is due. Blocking.
+    /// Runs one backup cycle on the repository, which makes a backup if one is due. This function
+    /// blocks.
     fn cycle(
         &self,
         saved: Option<Position>,
@@ -413,13 +427,15 @@ impl Maker {
         })
     }
 
-    /// `told` are the gaps that the log has already.
+    /// Publishes the outcome of a cycle in the metrics, the health state and the log. `logged`
+    /// holds the gaps that have already been logged.
     fn report(&self, seen: &CycleOutcome, told: &mut BTreeSet<i64>) {
         let metrics = self.state.metrics();
         metrics.verified_time.set(i64::try_from(seen.newest.time.seconds()).unwrap_or(i64::MAX));
         metrics.verified_revision.set(seen.newest.revision);
         self.state.health.set_newest(Some(seen.newest.name()));
-        // The span of a cron line is an average, which varies a little with the start of the member.
+        // The span of a cron expression is an average that varies a little with the member's start
+        // time, so allow 1% more.
         let own = Keep {
             time: self.schedule.keep.time.saturating_add(self.schedule.keep.time / 100),
             ..self.schedule.keep
@@ -437,12 +453,13 @@ impl Maker {
     }
 }
 
-/// Slows the work down, and ends it if this member stops, leads no more or needs its disk.
+/// Throttles a backup, and aborts it if this member shuts down, is no longer on duty, or runs short
+/// of disk space.
 struct Steps<'a> {
     state: &'a BackupState,
     throttle: BlockingThrottle,
     bytes: u64,
-    /// The work needs room on the disk of the member's data.
+    /// Whether the backup writes to the disk that holds the member's data.
     shares_disk: bool,
 }
 

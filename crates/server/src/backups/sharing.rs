@@ -1,5 +1,6 @@
-//! Looks for the newest backup of the member on duty in the repository of this member. If each has a
-//! directory of its own, every one of them looks complete.
+//! Checks that this member's repository contains the newest backup of the member on duty. This
+//! detects members that each write to a separate directory, where every directory would look
+//! complete by itself.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,11 +10,12 @@ use kelson_backup::{BackupError, Repository};
 use super::BackupState;
 use super::leader::{POLL_INTERVAL, is_on_duty};
 
-/// Pause between two checks that do not find it. Only the second one counts, because a client of NFS
-/// may lag.
+/// The pause before a missing backup is looked for again. Only the second miss is reported, because
+/// an NFS client may see new files late.
 const RETRY: Duration = Duration::from_secs(3);
 
-/// Looks at each new backup, and at the same one again after `interval`, until the future is dropped.
+/// Looks for each new backup in the repository, and checks the same backup again after `interval`.
+/// Runs until the future is dropped.
 pub(super) async fn run<F>(state: Arc<BackupState>, repository: F, interval: Duration)
 where
     F: Fn() -> Result<Repository, BackupError> + Clone + Send + 'static,
@@ -26,7 +28,7 @@ where
         tokio::time::sleep(POLL_INTERVAL).await;
         let heard = health.take_heard();
         if is_on_duty(&state) {
-            // The others look for its backups now.
+            // This member is on duty, so the other members check for its backups.
             health.set_unshared(None);
             due = Instant::now();
             continue;

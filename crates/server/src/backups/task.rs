@@ -1,4 +1,4 @@
-//! Decides when changes are saved, and goes on after failures.
+//! Decides when the changes between backups are saved, and retries after failures.
 
 use std::io;
 use std::sync::Arc;
@@ -15,32 +15,36 @@ use super::leader::{
     Failures, as_member, caught_up, check_disk, is_on_duty, must_end, shares_disk, until_on_duty,
 };
 
-/// Longest pause between two checks at the position. Each second needs one.
+/// The longest pause between two checks of the store's position. The time index needs a check in
+/// every second.
 const TICK_MAX: Duration = Duration::from_millis(400);
-/// Longest wait for the quorum that confirms such a check. After it, the position would not be that of
-/// the time.
+/// The longest wait for a quorum to confirm a position. After a longer wait, the position would no
+/// longer match the recorded time.
 const CONFIRM_MAX: Duration = Duration::from_secs(1);
-/// While nothing changes, the leader saves a time index entry at this interval, which proves that no change is missing.
+/// While nothing changes, the leader saves a time index entry at this interval, which proves that
+/// no change is missing.
 const QUIET: Duration = Duration::from_secs(60);
 /// How long compactions wait for changes that cannot be saved.
 const PIN_MAX: Duration = Duration::from_secs(60);
-/// Time in which the next member on duty begins to save.
+/// The time that the next member on duty is given to start saving changes.
 const HAND_OVER: Duration = Duration::from_secs(3);
 /// Longest pause after a failure.
 const RETRY_MAX: Duration = Duration::from_secs(20);
 
-/// How far changes are saved. A backup has to lead there.
+/// The position up to which changes are saved. A backup must connect to that position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Saved {
-    /// This member does not lead, or has not yet found out.
+    /// This member is not on duty, or has not yet determined the position.
     Unknown,
     /// Changes are not saved.
     Nothing,
-    /// Up to this position. A receiver is woken only when the saving begins again.
+    /// Changes are saved up to this position. Receivers are woken only when saving restarts, and
+    /// not when the position advances.
     Until(Position),
 }
 
-/// Requests to save the changes at once. Each is dropped when that has been tried.
+/// Requests to save the changes immediately. The sender of a request is dropped once the attempt
+/// has finished.
 pub(super) type Requests = mpsc::Receiver<oneshot::Sender<()>>;
 
 /// Saves changes at most `lag` after they were made, while this member leads, until the future is
@@ -54,7 +58,7 @@ pub(super) async fn run<F>(
 ) where
     F: Fn() -> Result<Repository, BackupError> + Clone + Send + 'static,
 {
-    // An alert has to see that nothing was ever saved.
+    // Export the metric from the start, so that an alert can detect that nothing was ever saved.
     state.change_metrics();
     let texts = (
         "saving the changes since the last backup failed",
@@ -81,10 +85,10 @@ pub(super) async fn run<F>(
         task.late = None;
         task.saved.send_replace(Saved::Unknown);
         match ended {
-            // The next backup tells whether something is missing.
+            // The next backup cycle determines whether changes are missing.
             Err(BackupError::Gap { .. }) => tokio::time::sleep(tick).await,
             Err(error) if !must_end(&task.state) => {
-                // Backups do not wait for changes.
+                // Backups must not be delayed while changes cannot be saved.
                 task.saved.send_replace(Saved::Nothing);
                 let until = Instant::now() + task.failures.add(error.to_string());
                 while request.is_none() && Instant::now() < until {
@@ -107,7 +111,8 @@ struct Task<F> {
     requests: Requests,
     failures: Failures,
     time_index: TimeIndex,
-    /// When the first attempt began that has not saved everything, and its hold on compactions.
+    /// The start time of the first attempt that has not saved all changes, and the pin with which
+    /// that attempt delays compactions.
     late: Option<(Instant, PinHandle)>,
 }
 
@@ -115,7 +120,8 @@ impl<F> Task<F>
 where
     F: Fn() -> Result<Repository, BackupError> + Clone + Send + 'static,
 {
-    /// Runs until this member leads no more, or has to begin again. `request` waits for the first attempt.
+    /// Saves changes until this member is no longer on duty, or until an error requires a restart.
+    /// `request` is completed after the first attempt.
     async fn lead(&mut self, mut request: Option<oneshot::Sender<()>>) -> Result<(), BackupError> {
         self.note().await;
         let state = Arc::clone(&self.state);
@@ -129,15 +135,16 @@ where
         let mut shipper = self.work(begin).await??;
         self.saved.send_replace(Saved::Until(shipper.saved()));
         let mut due = Instant::now();
-        // A member that stops goes on, because calls on their way still change its data.
+        // The loop continues during shutdown, because RPCs in flight still change the member's
+        // data.
         loop {
             let is_confirmed = self.note().await;
             let has_duty = is_on_duty(&self.state);
             if is_confirmed && !has_duty {
                 return self.hand_over(shipper).await;
             }
-            // Without a quorum, what was acknowledged is saved at once and without its time: no other leader
-            // may follow.
+            // Without a quorum, acknowledged changes are saved immediately and without a time index
+            // entry, because there may never be another leader to save them.
             let until =
                 if is_confirmed { Position::default() } else { self.state.app.reader.position() };
             if self.late.is_none() && shipper.is_behind() {
@@ -163,10 +170,13 @@ where
         }
     }
 
-    /// Saves what the next member on duty may be unable to: one that was just migrated, or has got a snapshot, does not
-    /// know how leases and users changed before. If it begins with its present state, the second save reaches that.
+    /// Saves the changes that the next member on duty may be unable to save. A member that was just
+    /// migrated or has installed a snapshot has no record of earlier lease and user changes. If
+    /// that member starts saving from its current state, the second save here covers the changes up
+    /// to that state.
     async fn hand_over(&mut self, mut shipper: Shipper) -> Result<(), BackupError> {
-        // The times are the other member's now, and seconds that both cover could not be restored.
+        // The next member on duty records the times from now on. A second that both members have
+        // indexed could not be restored.
         self.time_index = TimeIndex::default();
         let mut request = None;
         for is_last in [false, true] {
@@ -186,15 +196,16 @@ where
         Ok(())
     }
 
-    /// Notes the position with the time, and lets compactions go on if the repository has held them up for too
-    /// long. Returns whether a quorum has confirmed the position.
+    /// Records the store's position and the current time in the time index. Also releases the
+    /// compaction pin if the repository has delayed compactions for too long. Returns whether a
+    /// quorum has confirmed the position.
     async fn note(&mut self) -> bool {
         if let Some((_, pin)) = self.late.as_ref().filter(|(since, _)| since.elapsed() >= PIN_MAX) {
             pin.release();
         }
         let began = Instant::now();
         let confirmed = tokio::time::timeout(CONFIRM_MAX, caught_up(&self.state.app)).await;
-        // The process may have stood still.
+        // Check the elapsed time too, because the process may have been paused.
         let Some(Ok(time)) = confirmed.ok().filter(|_| began.elapsed() <= CONFIRM_MAX) else {
             return false;
         };
@@ -202,7 +213,8 @@ where
         true
     }
 
-    /// One attempt. Also returns the longest pause until the next one.
+    /// Makes one attempt to save the changes. Returns the shipper and the longest pause until the
+    /// next attempt.
     async fn ship(
         &mut self,
         mut shipper: Shipper,
@@ -261,7 +273,8 @@ where
         }
     }
 
-    /// Does blocking work, and notes the positions meanwhile.
+    /// Runs `work` on a blocking thread, and continues to record positions in the time index
+    /// meanwhile.
     async fn work<T: Send + 'static>(
         &mut self,
         work: impl FnOnce() -> T + Send + 'static,
