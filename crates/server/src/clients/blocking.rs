@@ -1,5 +1,6 @@
 //! Runs work that may wait for the disk or needs much CPU time on separate threads, away from the
-//! workers that answer small requests. Connections share the threads fairly by the time that their work takes.
+//! workers that answer small requests. Connections share the threads fairly by the time that their
+//! work takes.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -13,12 +14,14 @@ use tonic::Status;
 
 use super::budget::ConnectionBudget;
 
-/// The maximum number of long reads that one connection runs at a time. More would only compete for the CPU
-/// and hold more results in memory. Further callers wait, and leave the queue when their client disconnects.
+/// The maximum number of long reads that one connection runs at a time. More would only compete for
+/// the CPU and hold more results in memory. Further callers wait, and leave the queue when their
+/// client disconnects.
 const RUNNING_MAX: usize = 8;
 /// The minimum cost of a piece of work in the fair queue. Unit: microseconds.
 const COST_MIN: usize = 100;
-/// How many waiting items are examined for one that may start. The work of a modest connection is near the front.
+/// The number of queued items that are examined to find one that may start. The work of a lightly
+/// loaded connection is near the front of the queue.
 const CANDIDATES_MAX: usize = 64;
 
 type Work = Box<dyn FnOnce() + Send>;
@@ -27,16 +30,19 @@ type Work = Box<dyn FnOnce() + Send>;
 #[derive(Clone)]
 pub(crate) struct BlockingPool {
     queue: Arc<Mutex<Queue>>,
-    /// The connection that the work of this handle counts for; `None` = the member itself.
+    /// The connection to which the work of this handle is charged, or `None` for the member's own
+    /// work.
     connection: Option<Arc<ConnectionBudget>>,
 }
 
-/// The threads take work from this queue without the help of its caller, which may be parked by flow control.
+/// The threads take work from this queue without the help of its caller, which may be parked by
+/// flow control.
 struct Queue {
     waiting: FairQueue<Work>,
-    /// The flow of the work on each busy thread.
+    /// The flow (connection and client) of the work on each busy thread.
     running: Vec<Flow>,
-    /// Work cannot be preempted, so a connection without running work may start a thread from the reserve.
+    /// Work cannot be preempted, so a connection without running work may start a thread from the
+    /// reserve.
     threads: Capacity,
 }
 
@@ -74,14 +80,15 @@ impl BlockingPool {
         Self::with(RUNNING_MAX)
     }
 
-    /// Creates a pool in which one connection may use `running_max` threads, and all together twice as many.
+    /// Creates a pool in which one connection may use `running_max` threads, and all together twice
+    /// as many.
     pub(crate) fn with(running_max: usize) -> Self {
         let threads = Capacity { common: running_max, reserve: running_max };
         let queue = Queue { waiting: FairQueue::default(), running: Vec::new(), threads };
         Self { queue: Arc::new(Mutex::new(queue)), connection: None }
     }
 
-    /// Returns a handle whose work counts for a connection.
+    /// Returns a handle whose work is charged to `connection`.
     pub(crate) fn for_connection(&self, connection: &Arc<ConnectionBudget>) -> Self {
         Self { queue: Arc::clone(&self.queue), connection: Some(Arc::clone(connection)) }
     }

@@ -1,9 +1,10 @@
-//! The one budget for the memory that clients cause: requests, streams, queues and responses. Each
-//! connection has a `ConnectionBudget`, and each allocation has a `Reservation` for as long as it exists.
+//! The single budget for all memory that clients cause the member to hold: requests, streams,
+//! queues and responses. Each connection has a `ConnectionBudget`, and each allocation has a
+//! `Reservation` for as long as it exists.
 //!
-//! Nobody waits while there is room. Each `Use` has a ceiling, so that what can wait leaves room for
-//! what cannot. Above each ceiling lies a reserve for the connections that hold little (see
-//! `kelson_raft::fair`).
+//! No call waits while the budget has room. Each `Use` has a ceiling, so that allocations that can
+//! wait leave room for allocations that cannot. Above each ceiling lies a reserve for the
+//! connections that hold little memory (see `kelson_raft::fair`).
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -21,38 +22,45 @@ use super::client::Client;
 use super::job::Job;
 use super::limited::{Limit, Limited};
 
-/// A response is large from this size on, and so is a connection. Unit: bytes.
+/// A response, or the memory that a connection holds, counts as large from this size on. Unit:
+/// bytes.
 pub(crate) const LARGE: usize = 256 << 10;
-/// Responses are sent in chunks of this size. One that fits into a chunk needs no reservation. Unit: bytes.
+/// Responses are sent in chunks of this size. A response that fits into a chunk needs no
+/// reservation. Unit: bytes.
 pub(crate) const CHUNK: usize = 16 << 10;
-/// A connection may always have this much. Unit: bytes.
+/// A connection may always hold this much memory, even if the budget is exhausted. Unit: bytes.
 pub(crate) const SMALL: usize = 64 << 10;
 
-/// All bounds below are fractions of `--memory-limit`, in so many parts. Clients hold at most 12 of them.
+/// `--memory-limit` is divided into this many parts, and the bounds below are numbers of parts. All
+/// clients together hold at most 12 parts.
 const PARTS: u64 = 32;
-/// A higher limit counts as this one.
+/// A higher memory limit is capped at this value. Unit: bytes.
 const LIMIT_MAX: u64 = 128 << 30;
-/// Longest wait for memory, and how often the first waiter of each connection looks for room.
+/// The longest wait for memory, and the interval at which the first waiting call of each connection
+/// retries.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const WAIT_STEP: Duration = Duration::from_millis(5);
 
-/// What memory is held for.
+/// The purpose of a reservation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Use {
-    /// Rows and events on their way to a client. They can be read later instead.
+    /// Keys and events that are being sent to a client. If memory is short, they can be read from
+    /// the store later instead.
     Response,
-    /// The same for clients that lag. It is a part of `Response`, so that they delay no prompt client.
+    /// Responses for clients that lag behind. These may use only a part of the memory for
+    /// `Response`, so that they do not delay clients that keep up.
     Backlog,
-    /// Streams and watchers. They stay however long their client is silent.
+    /// Streams and watchers. Their memory stays reserved however long the client is idle.
     Stream,
-    /// A stream of renewals.
+    /// A stream of lease renewals.
     Lease,
-    /// What has arrived, and the queues of a connection.
+    /// Received request data, and the queues of a connection.
     Transfer,
 }
 
 impl Use {
-    /// How full the budget may be. Unit: 32nds of the limit.
+    /// The total use of the budget up to which a reservation of this kind is granted. Unit: 32nds
+    /// of the memory limit.
     fn ceiling(self) -> usize {
         match self {
             Self::Response | Self::Backlog | Self::Stream | Self::Lease => 9,
@@ -61,13 +69,13 @@ impl Use {
     }
 }
 
-/// What all responses may hold, and all streams. Idle streams never give their memory back, so they
-/// must leave room for responses. Unit: 32nds of the limit.
+/// The limits for all responses, for all streams and for all backlogs. Idle streams never release
+/// their memory, so they must leave room for responses. Unit: 32nds of the memory limit.
 const RESPONSES: usize = 7;
 const STREAMS: usize = 6;
 const BACKLOG: usize = 3;
 
-/// What is held, in bytes.
+/// The reserved bytes, in total and by category.
 #[derive(Default)]
 struct Sums {
     all: AtomicUsize,
@@ -78,24 +86,27 @@ struct Sums {
     without_login: AtomicUsize,
 }
 
-/// Lets a response leave the values uncounted that it shares with the store, until it is dropped.
+/// While a response holds this token, the values that it shares with the store are not charged to
+/// the budget.
 pub(crate) type Sharing = Arc<u64>;
 
-/// The memory of all clients.
+/// The memory budget that all clients share.
 pub(crate) struct Budget {
-    /// An eighth of the memory limit, which one connection may hold beside others that want as much.
+    /// An eighth of the memory limit. One connection may hold this much even while other
+    /// connections demand as much.
     pub bytes: usize,
     sums: Sums,
-    /// One handle for each call that waits for memory, and this one.
+    /// Each call that waits for memory holds a clone of this handle, so the reference count gives
+    /// the number of waiting calls.
     waiting: Arc<()>,
     /// The connections that have been large since the last tick.
     large: Mutex<Vec<Weak<ConnectionBudget>>>,
     /// The bytes that had been written to the store when the oldest [`Sharing`] began.
     sharing: Mutex<Weak<u64>>,
-    /// Somebody has found no room since the last tick.
+    /// Whether a reservation has found the common part of the budget full since the last tick.
     is_short: AtomicBool,
     pub(crate) needs_login: AtomicBool,
-    /// Calls that were refused or ended.
+    /// The number of calls that were refused or aborted.
     pub refusals: AtomicU64,
     /// The clients whose calls were delayed or refused.
     pub(crate) limited: Limited,
@@ -137,8 +148,9 @@ impl Budget {
         Arc::strong_count(&self.waiting) - 1
     }
 
-    /// Lets a response share values, unless much was written since the oldest such response began. All
-    /// of them together then keep no more than the store had at that time, and half a budget.
+    /// Allows a response to share values with the store, unless much data was written since the
+    /// oldest sharing response began. All sharing responses together therefore retain at most the
+    /// store's contents at that time, plus half of `bytes`.
     pub(crate) fn share_values(&self, written: u64) -> Option<Sharing> {
         let mut oldest = self.sharing.lock();
         let sharing = oldest.upgrade().unwrap_or_else(|| Arc::new(written));
@@ -150,12 +162,13 @@ impl Budget {
         self.bytes / 4 * number
     }
 
-    /// Whether memory was lacking since the last call.
+    /// Returns whether memory has been short since the last call, and resets the flag.
     pub(super) fn take_shortage(&self) -> bool {
         self.is_short.swap(false, Relaxed) || self.held() > self.parts(Use::Transfer.ceiling())
     }
 
-    /// Returns the large connections, and takes the small ones off the list.
+    /// Returns the connections that hold at least [`LARGE`] bytes, and removes all others from the
+    /// list.
     pub(super) fn large_connections(&self) -> Vec<Arc<ConnectionBudget>> {
         let mut large = self.large.lock();
         let mut connections: Vec<_> = large.iter().filter_map(Weak::upgrade).collect();
@@ -177,22 +190,25 @@ pub(crate) struct ConnectionBudget {
     pub(super) client: OnceLock<Arc<Client>>,
     /// The prefix that is reported if a call is limited before it has named a key.
     last_prefix: Mutex<Vec<u8>>,
-    /// The duration of the connection's last long read, as an estimate for its next one. Unit: microseconds.
+    /// The duration of the connection's last long read, as an estimate for its next one. Unit:
+    /// microseconds.
     pub(super) read_micros: AtomicUsize,
     held: AtomicUsize,
-    /// The part of `held` that is only needed until the client has sent or taken it.
+    /// The part of `held` that is needed only until the client has finished sending a request or
+    /// reading a response.
     pub(super) in_transit: AtomicUsize,
     is_listed: AtomicBool,
-    /// A call of the connection has named a user.
+    /// Whether a call on this connection has identified a user.
     pub(crate) has_login: AtomicBool,
-    /// The client has sent or taken a part of a message since the last tick.
+    /// Whether the client has sent or read a part of a message since the last tick.
     pub(super) has_moved: AtomicBool,
-    /// How often it has done so.
+    /// How many times the client has sent or read a part of a message.
     moves: AtomicU64,
     pub(super) silent_ticks: AtomicU64,
-    /// Closes the connection; `None` if there is none.
+    /// Notifying this closes the connection. It is `None` for a budget that belongs to no
+    /// connection.
     pub(super) closing: Option<Arc<Notify>>,
-    /// Its calls wait for memory in the order of their arrival.
+    /// Makes the calls of the connection wait for memory in the order of their arrival.
     queue: tokio::sync::Mutex<()>,
 }
 
@@ -223,31 +239,33 @@ impl ConnectionBudget {
         }
     }
 
-    /// Counts a refusal for lack of memory. Returns the error that etcd's clients know for an overload.
+    /// Counts a refusal for lack of memory. Returns the error that etcd's clients recognize as
+    /// overload.
     pub(crate) fn refuse(&self) -> Status {
         self.budget.refusals.fetch_add(1, Relaxed);
         self.report(Limit::MemoryRefusal, &[]);
         Status::resource_exhausted(Error::TooManyRequests.text())
     }
 
-    /// Notes that the client has sent or taken a part of a message.
+    /// Records that the client has sent or read a part of a message.
     pub(crate) fn note_progress(&self) {
         self.has_moved.store(true, Relaxed);
         self.moves.fetch_add(1, Relaxed);
     }
 
-    /// Whether the connection holds more than any may.
+    /// Whether the connection holds more than the [`SMALL`] amount that every connection is
+    /// guaranteed.
     pub(crate) fn exceeds_minimum(&self) -> bool {
         self.held.load(Relaxed) > SMALL
     }
 
-    /// A reservation of no bytes.
+    /// Creates an empty reservation.
     pub(crate) fn reserve(self: &Arc<Self>, purpose: Use) -> Reservation {
         self.reserve_for(purpose, self.has_login.load(Relaxed))
     }
 
-    /// As [`ConnectionBudget::reserve`], for a call that has a login or not, whatever the other calls
-    /// of its connection have.
+    /// Like [`ConnectionBudget::reserve`], but `has_login` states whether this call is
+    /// authenticated, regardless of the other calls on the connection.
     pub(crate) fn reserve_for(self: &Arc<Self>, purpose: Use, has_login: bool) -> Reservation {
         let lacks_login = !has_login && self.budget.needs_login.load(Relaxed);
         Reservation {
@@ -259,16 +277,16 @@ impl ConnectionBudget {
         }
     }
 
-    /// A reservation of `bytes`, if there is room.
+    /// Reserves `bytes`. Returns `None` if the budget has no room.
     pub(crate) fn try_reserve(self: &Arc<Self>, purpose: Use, bytes: usize) -> Option<Reservation> {
         let mut reservation = self.reserve(purpose);
         reservation.try_set(bytes).then_some(reservation)
     }
 
-    /// Waits until there is room for `bytes`.
+    /// Waits until there is room for `bytes`, and reserves them.
     ///
     /// # Errors
-    /// A refusal, after [`WAIT_MAX`].
+    /// The call is refused after waiting for [`WAIT_MAX`].
     pub(crate) async fn wait_for(
         self: &Arc<Self>,
         purpose: Use,
@@ -277,10 +295,11 @@ impl ConnectionBudget {
         self.wait(purpose, bytes, false).await
     }
 
-    /// The same for a stream, whose client may read others first. It waits as long as the connection moves.
+    /// Like [`ConnectionBudget::wait_for`], but for a stream, whose client may read other streams
+    /// first. The wait continues as long as the connection makes progress.
     ///
     /// # Errors
-    /// A refusal, after [`WAIT_MAX`] without progress.
+    /// The call is refused after [`WAIT_MAX`] without progress on the connection.
     pub(crate) async fn wait_in_turn(
         self: &Arc<Self>,
         bytes: usize,
@@ -324,13 +343,14 @@ impl ConnectionBudget {
     }
 }
 
-/// Memory in the budget, until it is dropped.
+/// An amount of memory that is charged to the budget until this value is dropped.
 pub(crate) struct Reservation {
     connection_budget: Arc<ConnectionBudget>,
     purpose: Use,
     lacks_login: bool,
     bytes: usize,
-    /// The part of `bytes` that counts for the client, which is unknown before the first call.
+    /// The part of `bytes` that is charged to the client. The client is unknown before the
+    /// connection's first call.
     client_bytes: usize,
 }
 
@@ -342,8 +362,8 @@ impl Reservation {
     /// Changes the size, whether there is room or not. This is for memory that exists already.
     pub(crate) fn set(&mut self, bytes: usize) {
         let Self { connection_budget, purpose, .. } = &*self;
-        // A response counts for at most half of what its kind may hold. So none is impossible, and no single
-        // slow reader makes another one wait.
+        // A response is charged at most half of the limit for its kind. This way a response of any
+        // size can be sent, and a single slow reader cannot make another reader wait.
         let is_response = matches!(purpose, Use::Response | Use::Backlog);
         let most = match purpose {
             Use::Response => connection_budget.budget.parts(RESPONSES) / 2,
@@ -386,11 +406,12 @@ impl Reservation {
         self.bytes = bytes;
     }
 
-    /// Changes the size if there is room. Returns whether there was.
+    /// Changes the size if the budget has room. Returns whether the size was changed.
     #[must_use]
     pub(crate) fn try_set(&mut self, bytes: usize) -> bool {
         let before = self.bytes;
-        // Counted first, so that two threads cannot both take the last room.
+        // The new size is charged before the check, so that two threads cannot both take the last
+        // free bytes.
         self.set(bytes);
         let fits = self.bytes <= before || self.has_room_after(self.bytes - before);
         if !fits {
@@ -399,7 +420,7 @@ impl Reservation {
         fits
     }
 
-    /// Whether the budget, as it is, has room for this kind of reservation.
+    /// Whether the budget currently has room for this kind of reservation.
     pub(crate) fn is_within_limits(&self) -> bool {
         self.has_room_after(0)
     }
@@ -429,7 +450,7 @@ impl Reservation {
                 Capacity { common: budget.parts(parts), reserve }.admits(sum.load(Relaxed), before)
             };
             match self.purpose {
-                // One response is always possible.
+                // A response is always admitted if it is the only one.
                 Use::Response | Use::Backlog if sums.responses.load(Relaxed) <= self.bytes => true,
                 Use::Lease if is_below(&sums.leases, 1) => true,
                 Use::Backlog

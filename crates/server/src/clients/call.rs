@@ -1,5 +1,4 @@
-//! One call of a client. The connection, the service and the report each know a part of it, and
-//! meet here.
+//! The state of one client RPC, which the connection, the service and the diagnostics share.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,54 +17,59 @@ use super::client::Client;
 use super::limited::Limit;
 use super::share::OpenStream;
 
-/// Memory of an idle stream, beside what its connection counts for each call.
+/// The memory of an idle stream, in addition to the amount that its connection reserves for each
+/// call. Unit: bytes.
 const STREAM_BYTES: usize = 3 << 10;
 
-/// A call. Requests and responses have it among their extensions.
+/// One client RPC. Requests and responses carry it in their HTTP extensions.
 #[derive(Default)]
 pub(crate) struct Call {
-    /// Who makes it.
+    /// The client that makes the call.
     pub client: Arc<Client>,
-    /// Where its connection comes from.
+    /// The remote address of the call's connection.
     pub address: Option<SocketAddr>,
     pub(crate) connection_budget: Arc<ConnectionBudget>,
-    /// The connection encodes the response chunk by chunk, and takes [`Notes::listed`].
+    /// Whether the connection encodes the response chunk by chunk, and so can consume
+    /// [`Notes::listed`].
     pub(crate) takes_chunks: AtomicBool,
-    /// For each of its listings, whether the rest was read ahead, so that it keeps no revision.
+    /// For each streamed range of the call, whether its remaining keys were read ahead. Such a
+    /// range no longer pins a revision.
     pub(crate) listings_read: Mutex<Vec<Arc<AtomicBool>>>,
     notes: Mutex<Notes>,
 }
 
-/// What is known about a call so far.
+/// The facts that have been recorded about a call so far.
 #[derive(Default)]
 pub(crate) struct Notes {
-    /// Its first key.
+    /// The first key that the call names.
     pub(crate) key: Bytes,
-    /// The end of the range that begins there.
+    /// The end of the range that begins at `key`.
     pub(crate) range_end: Bytes,
-    /// Empty if it names none.
+    /// The user who makes the call, or an empty string if there is none.
     pub(crate) user: String,
-    /// Time that it has waited for a majority.
+    /// The time that the call has waited for a quorum.
     pub(crate) replication: Duration,
-    /// The size of the command that it has had applied. Unit: bytes.
+    /// The size of the command that was applied for the call. Unit: bytes.
     pub(crate) written: usize,
-    /// Time in the store.
+    /// The time that the call has spent in the store.
     pub(crate) apply: Duration,
     /// Set for a watch stream.
     pub(crate) watch: Option<Arc<WatchGauges>>,
-    /// What it is about, if that is not a key.
+    /// The object of the call if it is not a key, such as a user or a role.
     pub(crate) target: String,
     pub(crate) audited: Audited,
-    /// Takes the place of the response that its service returns.
+    /// If set, this body replaces the response that the service returns.
     pub(crate) body: Option<tonic::body::Body>,
     pub(crate) headers: Option<Reservation>,
     pub(crate) request: Option<Reservation>,
     pub(crate) response: Option<Reservation>,
-    /// The bytes that its response shares with the store, and that `response` leaves out.
+    /// The bytes that the response shares with the store. They are not included in the `response`
+    /// reservation.
     pub(crate) shared: Option<(Sharing, usize)>,
-    /// The keys that the ranges of its response lack, in the order of the ranges.
+    /// For each range of the response, in order, the keys that are not in the response yet and are
+    /// read while it is sent.
     pub(crate) listed: Vec<Option<Listed>>,
-    /// The revision that its response keeps from being removed.
+    /// The revision that the response protects from compaction.
     pub(crate) pinned: Option<i64>,
     stream: Option<(OpenStream, Reservation)>,
     pub(super) flow: Flow,
@@ -73,19 +77,19 @@ pub(crate) struct Notes {
     pub(super) trace: Option<TraceParent>,
 }
 
-/// Keys that are read while they are sent.
+/// The keys of a range that are read from the store while the response is being sent.
 pub(crate) struct Listed {
-    /// What they add to the length of their response.
+    /// The number of bytes that these keys add to the encoded response.
     pub(crate) len: usize,
     pub(crate) chunks: BoxStream<'static, Result<Vec<KeyValue>, Status>>,
 }
 
-/// Whether a call has its lines in the audit log.
+/// Whether a call has already been written to the audit log.
 #[derive(Clone, Copy, Default)]
 pub(crate) enum Audited {
     #[default]
     No,
-    /// Its method may write, but this call does not.
+    /// The method can write, but this call has changed nothing.
     OnlyReads,
     Yes,
 }
@@ -97,39 +101,41 @@ pub(super) struct TraceParent {
     pub(super) span: Option<u64>,
 }
 
-/// Why a response has to wait.
+/// The state of a response that is blocked by flow control.
 pub(crate) struct Blockage {
     pub(crate) task: Waker,
-    /// Bytes in its send queue.
+    /// The number of bytes in the response's send queue.
     pub(crate) queued: usize,
 }
 
-/// How the response gets on.
+/// The flow control state of a response, which is used to detect slow readers.
 #[derive(Default)]
 pub(super) struct Flow {
-    /// Set while the client accepts nothing.
+    /// Set while the client is not reading the response.
     pub(super) blocked: Option<Blockage>,
-    /// Ticks since the client last accepted something.
+    /// The number of ticks since the client last read something.
     pub(super) silent_ticks: u32,
-    /// Ticks in a row at which the response was blocked; `None` while `Stalls` does not list it.
+    /// The number of consecutive ticks for which the response has been blocked, or `None` while
+    /// `Stalls` does not track the response.
     pub(super) blocked_ticks: Option<u32>,
-    /// Ticks for which it has delayed a compaction.
+    /// The number of ticks for which the response has delayed a compaction.
     pub(super) pinned_ticks: u32,
     pub(super) must_end: bool,
 }
 
-/// The state of a watch stream, which nobody can ask while its client accepts nothing.
+/// The state of a watch stream, for diagnostics. It is published here because the stream is not
+/// polled, and so cannot be queried, while its client is not reading.
 #[derive(Default)]
 pub(crate) struct WatchGauges {
-    /// Number of its watchers.
+    /// The number of watchers on the stream.
     pub(crate) watchers: AtomicUsize,
-    /// The revision of the last event that it has prepared.
+    /// The revision of the last event that the stream has prepared for sending.
     pub(crate) revision: AtomicI64,
-    /// Bytes of its prepared responses.
+    /// The size of the responses that are ready to be sent. Unit: bytes.
     pub(crate) ready_bytes: AtomicUsize,
-    /// Bytes of the events in its queue.
+    /// The size of the events in the stream's queue. Unit: bytes.
     pub(crate) queued_bytes: Mutex<Arc<AtomicUsize>>,
-    /// The revision that it keeps from compaction while it sends a huge one.
+    /// The revision that the stream protects from compaction while it sends a very large revision.
     pub(crate) pinned: Mutex<std::sync::Weak<i64>>,
 }
 
@@ -149,7 +155,7 @@ impl Call {
         }
     }
 
-    /// Whether it has listings, and all of them were read ahead.
+    /// Whether the call has streamed ranges, and all of them were read ahead.
     pub(super) fn is_read_ahead(&self) -> bool {
         let listings = self.listings_read.lock();
         !listings.is_empty() && listings.iter().all(|is_read| is_read.load(Ordering::Relaxed))
@@ -160,7 +166,7 @@ impl Call {
         self.notes.lock()
     }
 
-    /// Notes which keys the call is about, unless it has named some before.
+    /// Records the key range of the call, unless a range is already recorded.
     pub(crate) fn note_range(&self, key: &Bytes, range_end: &Bytes) {
         let mut notes = self.notes();
         if notes.key.is_empty() {
@@ -185,7 +191,8 @@ impl Call {
         Ok(())
     }
 
-    /// Counts what has arrived of a request, if there is room.
+    /// Reserves memory for the `bytes` of the request that have arrived so far. Fails if the budget
+    /// has no room.
     pub(crate) fn reserve_request(&self, bytes: usize) -> Result<(), Status> {
         let mut notes = self.notes();
         let reservation =
@@ -193,7 +200,7 @@ impl Call {
         if reservation.try_set(bytes) { Ok(()) } else { Err(self.connection_budget.refuse()) }
     }
 
-    /// Counts a response that exists already.
+    /// Charges a response that is already in memory to the budget, whether or not there is room.
     pub(crate) fn reserve_response(&self, bytes: usize) {
         self.notes()
             .response

@@ -9,11 +9,11 @@ use kelson_report::text::shortened;
 
 use super::share::Share;
 
-/// What tells clients apart. The texts are ready to be shown.
+/// The identity by which clients are distinguished. The strings are already escaped for display.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct ClientName {
     address: Option<IpAddr>,
-    /// The common name in its certificate.
+    /// The common name in the client's certificate.
     pub certificate: String,
     agent: String,
 }
@@ -41,12 +41,12 @@ impl fmt::Display for ClientName {
     }
 }
 
-/// A client.
+/// One program on one machine, with the state that all its connections share.
 #[derive(Default)]
 pub(crate) struct Client {
-    /// Who it is.
+    /// The identity of the client.
     pub name: ClientName,
-    /// Its part of the load.
+    /// The load that the client causes.
     pub share: Arc<Share>,
     /// The bytes that all its connections hold in the memory budget.
     pub(super) held: AtomicUsize,

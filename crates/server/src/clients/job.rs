@@ -1,5 +1,5 @@
-//! A response is polled only while its client reads. So whatever holds or queues for something that
-//! clients share runs as a task of its own, which flow control cannot park.
+//! A response is polled only while its client reads. Work that holds or waits for a resource that
+//! clients share therefore runs as a separate task, which flow control cannot suspend.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
-/// Work that goes on whether or not its result is awaited. Dropping it cancels the work.
+/// A task that runs whether or not its result is awaited. Dropping the job cancels the task.
 pub(crate) struct Job<T> {
     result: oneshot::Receiver<T>,
     task: AbortHandle,
@@ -30,7 +30,8 @@ impl<T: Send + 'static> Job<T> {
         Self { result, task: runtime.spawn(work).abort_handle() }
     }
 
-    /// For work that is mostly done at once, and then needs no task.
+    /// Polls `work` once, and spawns a task only if it is not finished. This suits work that
+    /// usually completes immediately.
     pub(crate) async fn run(mut work: BoxFuture<'static, T>) -> Result<T, kelson_api::Error> {
         match futures::poll!(&mut work) {
             Poll::Ready(result) => Ok(result),
@@ -40,7 +41,7 @@ impl<T: Send + 'static> Job<T> {
 }
 
 impl<T> Future for Job<T> {
-    /// `Stopped` if the work has panicked or the runtime ends.
+    /// The error is `Stopped` if the work has panicked or the runtime is shutting down.
     type Output = Result<T, kelson_api::Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use kelson_storage::DurationHistogram;
 
-/// Each power of two of microseconds has this many buckets, so a percentile is off by at most an eighth.
+/// Each power of two of microseconds has this many buckets, so a percentile is off by at most an
+/// eighth.
 const STEPS: usize = 8;
-/// Enough for `u32::MAX` microseconds, which is over an hour.
+/// This many buckets cover `u32::MAX` microseconds, which is over an hour.
 const BUCKETS: usize = 30 * STEPS;
 
 /// A histogram of the latencies of requests.
@@ -32,7 +33,7 @@ impl Latencies {
         }
     }
 
-    /// `None` without requests.
+    /// Returns the 99th percentile in milliseconds, or `None` if no request was recorded.
     pub(crate) fn p99_ms(&self) -> Option<f64> {
         let buckets = self.0.iter().enumerate().map(|(at, count)| {
             let shift = (at / STEPS).saturating_sub(1);
@@ -43,14 +44,16 @@ impl Latencies {
     }
 }
 
-/// Of the durations that `new` has and `old` has not. `None` if there are none.
+/// Returns the 99th percentile, in milliseconds, of the durations that were recorded between the
+/// histograms `old` and `new`. Returns `None` if there are none.
 pub(crate) fn p99_ms_between(old: &DurationHistogram, new: &DurationHistogram) -> Option<f64> {
     let pairs = old.buckets.iter().zip(&new.buckets);
     let buckets = pairs.map(|(old, new)| (new.0 * 1e3, new.1 - old.1));
     p99(buckets, new.count - old.count)
 }
 
-/// Takes the upper bound and the count of each bucket, and interpolates as Prometheus does.
+/// Computes the 99th percentile from the upper bound and the count of each bucket, interpolating as
+/// Prometheus does.
 fn p99(buckets: impl Iterator<Item = (f64, u64)>, total: u64) -> Option<f64> {
     if total == 0 {
         return None;

@@ -1,4 +1,5 @@
-//! Records which clients have had calls delayed or refused, for `doctor`, the event log and a metric.
+//! Records which clients have had calls delayed or refused, for `doctor`, the event log and a
+//! metric.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ pub(crate) const DELAY_MIN: Duration = Duration::from_millis(100);
 const ROW_LIFETIME: Duration = Duration::from_secs(300);
 /// The maximum number of rows, which also bounds the number of series of the metric.
 const ROWS_MAX: usize = 32;
-/// The minimum time between two events.
+/// The minimum time between two events about limited clients in the event log.
 const EVENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What happened to a call, and for lack of which resource.
@@ -98,7 +99,7 @@ impl Limited {
         tell_trouble(LIMITED, None, "limiting a client", &detail);
     }
 
-    /// The current rows.
+    /// Returns the rows of the clients that were limited within [`ROW_LIFETIME`].
     pub(crate) fn rows(&self) -> Vec<Row> {
         let mut table = self.0.lock();
         table.rows.retain(|row| row.last_call.elapsed() < ROW_LIFETIME);

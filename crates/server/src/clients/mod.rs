@@ -1,7 +1,8 @@
-//! Who calls this member and what that costs. `call` follows one call through the layers, and `window`
-//! sums up the calls of the last minutes. `budget` limits the memory that each `client`
-//! causes, and `stalls` ends responses that nobody reads when their memory is needed. `throttle` makes
-//! large responses give way. `audit` logs who has changed what.
+//! Tracks the clients of this member and limits the resources that they use. `call` follows one RPC
+//! through the layers, and `window` aggregates the RPCs of the last minutes. `budget` limits the
+//! memory that each `client` uses, and `stalls` aborts the responses of slow readers when their
+//! memory is needed. `throttle` slows large responses down while they delay other requests. `audit`
+//! logs who has changed what.
 
 pub(crate) mod audit;
 pub(crate) mod blocking;
@@ -43,29 +44,29 @@ use window::Window;
 /// How often [`Activity::tick`] has to be called.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 
-/// Most clients that are told apart. Further ones count as one.
+/// The maximum number of clients that are tracked separately. All further clients share one entry.
 const CLIENTS_MAX: usize = 16_384;
 
-/// What the clients of one member do.
+/// The statistics and the limits of all clients of one member.
 #[derive(Default)]
 pub(crate) struct Activity {
     /// The limits that all clients share.
     pub budget: Arc<Budget>,
     /// The calls of the last minutes.
     pub window: Window,
-    /// The responses that wait for their clients.
+    /// The responses that are blocked because their clients are not reading.
     pub stalls: Stalls,
     pub(crate) throttle: Throttle,
     /// Whether the data have changed during the last tick.
     pub(crate) is_written: AtomicBool,
-    /// Where the changes of callers are logged.
+    /// The audit log, if `--audit-log` is set.
     pub(crate) audit: Option<Audit>,
     pub(crate) tracer: Option<Tracer>,
     clients: Mutex<HashMap<ClientName, Arc<Client>>>,
 }
 
 impl Activity {
-    /// Reads the flags. Call it inside the runtime.
+    /// Creates the state from the flags. This must be called inside the Tokio runtime.
     #[must_use]
     pub(crate) fn new(config: &Config) -> Self {
         // `serve` always sets the limit.
@@ -74,7 +75,7 @@ impl Activity {
         Self { budget, tracer: Tracer::start(config), ..Self::default() }
     }
 
-    /// Begins a call on a connection. Takes the header with a given name from `header`.
+    /// Begins a call on a connection. `header` looks up a request header by name.
     pub(crate) fn begin<'a>(
         &self,
         remote: &Arc<Remote>,
@@ -93,7 +94,7 @@ impl Activity {
         Arc::new(call)
     }
 
-    /// A connection's part of the budget.
+    /// Returns the connection's part of the budget, and creates it on first use.
     pub(crate) fn connection_budget<'a>(&self, remote: &'a Remote) -> &'a Arc<ConnectionBudget> {
         remote
             .connection_budget
@@ -109,7 +110,7 @@ impl Activity {
         }))
     }
 
-    /// The clients that are connected or were so lately.
+    /// Returns the clients that are connected or were connected recently.
     pub(crate) fn clients(&self) -> Vec<Arc<Client>> {
         self.clients.lock().values().cloned().collect()
     }
@@ -128,8 +129,8 @@ impl Activity {
         }
     }
 
-    /// Lets time pass. `store_bytes` is the size of the data, and `is_written` says whether they have
-    /// changed since the last call.
+    /// Advances the statistics and the timeouts by one tick. `store_bytes` is the size of the
+    /// stored data, and `is_written` is whether the data has changed since the last call.
     pub(crate) fn tick(&self, store_bytes: u64, is_written: bool) {
         self.is_written.store(is_written, Relaxed);
         self.window.tick();

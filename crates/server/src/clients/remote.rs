@@ -8,15 +8,15 @@ use tokio::sync::Notify;
 use super::budget::ConnectionBudget;
 use super::client::{Client, ClientName};
 
-/// The other end of a connection. Requests have it among their extensions.
+/// The remote end of a connection. Requests carry it in their HTTP extensions.
 #[derive(Default)]
 pub(crate) struct Remote {
     pub(crate) address: Option<SocketAddr>,
     common_name: Option<Arc<str>>,
-    /// Known from the first call on.
+    /// The client that owns the connection. It is set by the first call.
     pub(crate) client: OnceLock<Arc<Client>>,
     pub(super) connection_budget: OnceLock<Arc<ConnectionBudget>>,
-    /// Tells the connection to close, because others need its memory.
+    /// Signals the connection to close, because other clients need its memory.
     pub(crate) closing: Arc<Notify>,
 }
 
@@ -27,7 +27,7 @@ impl Remote {
         Self { address, common_name, ..Self::default() }
     }
 
-    /// Notes that the client has taken a part of a response.
+    /// Records that the client has read a part of a response.
     pub(crate) fn note_progress(&self) {
         self.connection_budget
             .get()
@@ -35,7 +35,7 @@ impl Remote {
             .for_each(|connection_budget| connection_budget.note_progress());
     }
 
-    /// Whether it comes by loopback or a Unix socket.
+    /// Whether the connection uses the loopback interface or a Unix socket.
     pub(crate) fn is_local(&self) -> bool {
         self.address.is_none_or(|address| address.ip().to_canonical().is_loopback())
     }

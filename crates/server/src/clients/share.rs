@@ -1,11 +1,11 @@
-//! What one client does to the member, over all its connections.
+//! Measures the load that one client causes over all its connections.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
-/// A client is reported if it reads the store more often than this in a minute, and more than the size
-/// below. A kube-apiserver that starts reads it once.
+/// A client is reported if, per minute, it reads more than this multiple of the store's size and
+/// more than `USUAL_BYTES_MIN`. A kube-apiserver reads the whole store once when it starts.
 const USUAL_READS: u64 = 2;
 const USUAL_BYTES_MIN: u64 = 512 << 20;
 const TICKS_PER_MINUTE: u64 = 60;
@@ -14,12 +14,12 @@ const TICKS_PER_MINUTE: u64 = 60;
 #[derive(Default)]
 pub(crate) struct Share {
     streams: AtomicUsize,
-    /// Bytes of large responses beyond the usual.
+    /// The bytes of large responses that were sent beyond the usual rate.
     excess: AtomicU64,
     is_greedy: AtomicBool,
 }
 
-/// One open stream of a client, until it is dropped.
+/// Counts as one open stream of a client until it is dropped.
 pub(super) struct OpenStream(Arc<Share>);
 
 impl Drop for OpenStream {
@@ -49,7 +49,8 @@ impl Share {
         self.excess.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// Forgets what was sent within a minute. Returns whether anything is left.
+    /// Subtracts one tick's share of the usual volume per minute from the excess. Returns whether
+    /// there was any excess.
     pub(super) fn tick(&self, store_bytes: u64) -> bool {
         let usual = (USUAL_READS * store_bytes).max(USUAL_BYTES_MIN);
         let forget =

@@ -1,6 +1,6 @@
-//! Clients that take nothing. They may wait as long as they like, until others need their memory or a
-//! compaction waits for them. A watcher whose stream is ended continues at its revision, as after a
-//! lost connection.
+//! Slow readers: clients that have stopped reading responses. A response may stay blocked
+//! indefinitely, until other clients need its memory or it delays a compaction. A watcher whose
+//! stream is aborted resumes at its revision, as after a lost connection.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,12 +12,14 @@ use parking_lot::Mutex;
 use super::budget::{Budget, ConnectionBudget, LARGE, SMALL};
 use super::call::{Blockage, Call, Flow};
 
-/// A response that is blocked at this many ticks in a row is reported.
+/// A response that is blocked for this many consecutive ticks is reported as stalled.
 const STALLED_TICKS: u32 = 2;
-/// Ticks of silence after which a response, and a whole connection, may lose its memory.
+/// The number of ticks without progress after which a response may be aborted, or a whole
+/// connection closed, to free memory.
 const SILENT_TICKS: u32 = 10;
 const SILENT_CONNECTION_TICKS: u64 = 15;
-/// A response delays a compaction for this many ticks of silence, and for the second number in all.
+/// A response that delays a compaction is aborted after this many ticks without progress, or after
+/// `PINNED_TICKS` in total.
 const PINNED_SILENT_TICKS: u32 = 60;
 const PINNED_TICKS: u32 = 3600;
 
@@ -27,24 +29,27 @@ pub(crate) struct Stalls {
     calls: Mutex<Vec<Weak<Call>>>,
     /// The revision up to which the store is compacted.
     pub(crate) compacted: AtomicI64,
-    /// The NOSPACE alarm stops all writes, perhaps until that compaction has run.
+    /// Whether the NOSPACE alarm is active. It stops all writes, possibly until the pending
+    /// compaction has run.
     pub(crate) is_out_of_space: AtomicBool,
-    /// Ticks in a row at which memory was lacking.
+    /// The number of consecutive ticks in which memory was short.
     short_ticks: AtomicU32,
 }
 
 /// A response that has waited for its client for some time.
 pub(crate) struct Stall {
-    /// Its call.
+    /// The call that the response belongs to.
     pub call: Arc<Call>,
-    /// For how long.
+    /// The number of ticks for which the response has been blocked.
     pub ticks: u32,
-    /// What it holds. Events that several streams share count for each.
+    /// The memory that the response holds. Events that several streams share are counted for each
+    /// stream.
     pub bytes: usize,
 }
 
 impl Stalls {
-    /// Notes that a response has to wait. Returns whether it must end instead.
+    /// Records that a response is blocked by flow control. Returns whether the response must be
+    /// aborted instead.
     pub(crate) fn block(&self, call: &Arc<Call>, blockage: Blockage) -> bool {
         let mut notes = call.notes();
         let flow = &mut notes.flow;
@@ -62,19 +67,19 @@ impl Stalls {
         must_end
     }
 
-    /// Notes that the client accepts more.
+    /// Records that the client has resumed reading the response.
     pub(crate) fn unblock(call: &Call) {
         let flow = &mut call.notes().flow;
         flow.blocked = None;
         flow.note_progress();
     }
 
-    /// Whether the call is a list for which a compaction has waited.
+    /// Whether the call is a streamed range read that has delayed a compaction.
     pub(crate) fn is_list_in_the_way(call: &Call) -> bool {
         call.takes_chunks.load(Relaxed) && call.notes().flow.pinned_ticks > 0
     }
 
-    /// The stalled responses, the most expensive first.
+    /// Returns the stalled responses, starting with the one that holds the most memory.
     pub(crate) fn list(&self) -> Vec<Stall> {
         let calls: Vec<_> = self.calls.lock().iter().filter_map(Weak::upgrade).collect();
         let stall = |call: &Arc<Call>| {
@@ -109,22 +114,24 @@ impl Stalls {
             connection_budget.silent_ticks.store(ticks, Relaxed);
             ticks >= SILENT_CONNECTION_TICKS
         });
-        // A list holds little, so its connection is not among the large ones.
+        // A streamed range holds little memory, so its connection is not among the large
+        // connections whose flag was reset above.
         blocked
             .iter()
             .for_each(|connection_budget| connection_budget.has_moved.store(false, Relaxed));
         if !budget.take_shortage() {
             return self.short_ticks.store(0, Relaxed);
         }
-        // Streams share events, so that ending one may free less than it seems. The goal doubles until
-        // the shortage is over.
+        // Streams share events, so aborting a stream may free less memory than is counted for it.
+        // The goal doubles with each tick until the shortage is over.
         let goal = (budget.bytes / 4) << self.short_ticks.load(Relaxed).min(20);
         let has_ended = self.end_streams(budget, goal) || close_connections(budget, silent, goal);
         let ticks = if has_ended { self.short_ticks.load(Relaxed) + 1 } else { 0 };
         self.short_ticks.store(ticks, Relaxed);
     }
 
-    /// Lets a tick pass for a call. Returns whether it is still blocked.
+    /// Advances the counters of a blocked call by one tick, and aborts the call if it has delayed a
+    /// compaction for too long. Returns whether the call is still blocked.
     fn age(&self, call: &Call, budget: &Budget) -> bool {
         let mut notes = call.notes();
         let is_watch = notes.watch.is_some();
@@ -134,12 +141,14 @@ impl Stalls {
             && !call.is_read_ahead();
         let flow = &mut notes.flow;
         flow.blocked_ticks = flow.blocked.as_ref().and(flow.blocked_ticks).map(|ticks| ticks + 1);
-        // A client that reads another stream of the connection may come to this one later.
+        // Progress on any stream of the connection counts, because a client that reads another
+        // stream may read this stream later.
         let is_silent = !call.connection_budget.has_moved.load(Relaxed);
         flow.silent_ticks = if is_silent { flow.silent_ticks + 1 } else { 0 };
         flow.pinned_ticks =
             if is_watch && !delays { 0 } else { flow.pinned_ticks + u32::from(delays) };
-        // A list or a watch holds back the whole compaction, a snapshot only its own rows.
+        // A streamed range or a watch delays the whole compaction, whereas a snapshot delays only
+        // the removal of its own rows.
         if delays
             && (is_watch || call.takes_chunks.load(Relaxed))
             && self.is_out_of_space.load(Relaxed)
@@ -152,7 +161,8 @@ impl Stalls {
         flow.blocked_ticks.is_some()
     }
 
-    /// Ends silent responses, the largest first. Returns whether there were any.
+    /// Aborts responses without recent progress, the largest first, until `goal` bytes are freed.
+    /// Returns whether any response was aborted.
     fn end_streams(&self, budget: &Budget, goal: usize) -> bool {
         let mut freed = 0;
         for stall in self.list().iter().filter(|stall| stall.bytes > SMALL) {
@@ -166,8 +176,9 @@ impl Stalls {
     }
 }
 
-/// Closes silent connections, the largest first. They hold what no single response can give back:
-/// half a request, many small responses, or one over HTTP/1.
+/// Closes connections without recent progress, the largest first, until `goal` bytes are freed.
+/// These connections hold memory that aborting a single response cannot free: a partial request,
+/// many small responses, or an HTTP/1 response.
 fn close_connections(budget: &Budget, mut silent: Vec<Arc<ConnectionBudget>>, goal: usize) -> bool {
     silent.sort_by_cached_key(|connection_budget| {
         Reverse(connection_budget.in_transit.load(Relaxed))
@@ -210,7 +221,8 @@ mod tests {
     use crate::clients::Activity;
     use crate::clients::budget::Use;
 
-    /// The tick at which a response ends whose client takes a chunk at every `interval`.
+    /// Returns the tick at which a response is aborted if its client reads one chunk every
+    /// `interval` ticks.
     fn ends_at(interval: u32, prepare: impl Fn(&Activity, &Call)) -> Option<u32> {
         let activity = Activity { budget: Arc::new(Budget::new(512 << 20)), ..Activity::default() };
         let call = activity.begin(&Arc::default(), |_| None);

@@ -1,28 +1,32 @@
-//! Throttles large responses while they delay the requests that wait for Raft. Otherwise they use idle CPU.
+//! Throttles large responses while they delay the requests that wait for Raft. Otherwise they use
+//! idle CPU.
 //!
-//! Each connection sends large responses in short time slices. A slice of length `t` moves a clock that all
-//! connections share by `t * parts / cpus`, and the connection pauses until then. So all large responses
-//! together get one part in `parts` of the CPUs, as with a leaky bucket.
+//! Each connection sends large responses in short time slices. A slice of length `t` moves a clock
+//! that all connections share by `t * parts / cpus`, and the connection pauses until then. So all
+//! large responses together get one part in `parts` of the CPUs, as with a leaky bucket.
 //!
-//! `parts` is set by an integral controller with asymmetric steps. A delayed request adds 1, and any other
-//! subtracts `1 / DELAYED_ONE_IN`. The two cancel where about one request in `DELAYED_ONE_IN` is delayed,
-//! so the throttle closes within a few requests and opens over hundreds.
+//! `parts` is set by an integral controller with asymmetric steps. A delayed request adds 1, and
+//! any other subtracts `1 / DELAYED_ONE_IN`. The two cancel where about one request in
+//! `DELAYED_ONE_IN` is delayed, so the throttle closes within a few requests and opens over
+//! hundreds.
 //!
-//! A request is delayed if it has overlapped with slices and has taken `TOLERANCE` times the usual p99
-//! latency. That quantile is estimated without keeping samples: a slower request raises the estimate by one
-//! step, and a faster one lowers it by a 99th of a step, which balances where 1% are slower. The estimate
-//! learns only while large responses are absent or throttled fully, or it would follow the delay that they
-//! cause.
+//! A request is delayed if it has overlapped with slices and has taken `TOLERANCE` times the usual
+//! p99 latency. That quantile is estimated without keeping samples: a slower request raises the
+//! estimate by one step, and a faster one lowers it by a 99th of a step, which balances where 1%
+//! are slower. The estimate learns only while large responses are absent or throttled fully, or it
+//! would follow the delay that they cause.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Large responses always get one part in this many of the CPUs: one for each [`LATENCY_PER_PART`] of the
-/// usual latency. Where that is high without them, the machine has little CPU left.
+/// The bounds of the strongest throttling. Large responses always get at least one part in `n` of
+/// the CPUs, where `n` is the usual latency divided by [`LATENCY_PER_PART`], clamped to these
+/// bounds. If the latency is high even without large responses, the machine has little spare CPU.
 const PARTS: f32 = 8.0;
 const PARTS_MAX: f32 = 32.0;
-/// Unit: seconds.
+/// Each multiple of this time in the usual latency allows the throttle one more part. Unit:
+/// seconds.
 const LATENCY_PER_PART: f32 = 0.001;
 /// A request counts as delayed from this multiple of the usual p99 latency on.
 const TOLERANCE: f32 = 1.3;
@@ -30,19 +34,21 @@ const TOLERANCE: f32 = 1.3;
 const DELAYED_ONE_IN: f32 = 150.0;
 /// How far one slow request moves the estimate of the p99 latency.
 const QUANTILE_STEP: f32 = 0.1;
-/// Slices and requests that lie further apart have not competed.
+/// A time slice and a request that are further apart than this have not competed for the CPU.
 const OVERLAP: Duration = Duration::from_millis(50);
-/// The resolution of timers. A slice counts for at most this long, because a longer one was interrupted.
+/// The resolution of timers. A slice counts for at most this long, because a longer one was
+/// interrupted.
 const TICK: Duration = Duration::from_millis(1);
 
-/// What all connections share.
+/// The throttle for large responses, which all connections share.
 pub(crate) struct Throttle {
     cpus: f32,
     state: Mutex<State>,
 }
 
 struct State {
-    /// The p99 latency of requests while large responses are absent or at their slowest. Unit: seconds.
+    /// The p99 latency of requests while large responses are absent or at their slowest. Unit:
+    /// seconds.
     usual: f32,
     /// Large responses get one part in this many of the CPUs; up to 1, there is no limit.
     parts: f32,
@@ -63,7 +69,7 @@ impl Default for Throttle {
 impl Throttle {
     /// Notes a request that has waited for Raft from `start` until `end`.
     pub(crate) fn note_request(&self, start: Instant, end: Instant) {
-        // A sample is enough, so no request waits here.
+        // A sample of the requests is enough, so skip this request rather than wait for the lock.
         let Some(mut state) = self.state.try_lock() else { return };
         let latency = (end - start).as_secs_f32();
         let competes = start < state.last_pause + OVERLAP;
@@ -78,8 +84,8 @@ impl Throttle {
         state.last_request = end;
     }
 
-    /// When a connection may go on whose slice has taken `time`; `None` = as soon as the other tasks
-    /// have run.
+    /// Returns when a connection may continue after a time slice that took `time`. `None` means as
+    /// soon as the other tasks have run.
     pub(crate) fn next_slice(&self, time: Duration) -> Option<Instant> {
         let mut state = self.state.lock();
         let now = Instant::now();
@@ -89,7 +95,7 @@ impl Throttle {
         Some(state.last_pause).filter(|end| *end > now)
     }
 
-    /// Ends a slice that has taken `time`.
+    /// Ends a time slice that took `time`, by pausing or by yielding to other tasks.
     pub(crate) async fn give_way(&self, time: Duration) {
         match self.next_slice(time) {
             Some(end) => tokio::time::sleep_until(end.into()).await,

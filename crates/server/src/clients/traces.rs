@@ -1,5 +1,6 @@
-//! Sends a trace of some calls to a collector of OpenTelemetry, with etcd's names. The spans are made
-//! from the notes of a call when it ends, so a call that is not traced pays nothing for them.
+//! Sends traces of sampled calls to an OpenTelemetry collector, with etcd's span names. The spans
+//! are built from the notes of a call when the call ends, so a call that is not traced has no
+//! overhead.
 
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::call::{Call, TraceParent};
 use crate::metrics::grpc::CODES;
 
-/// Most spans that wait for the collector; further ones are dropped.
+/// The maximum number of spans that are queued for the collector. Further spans are dropped.
 const WAITING_MAX: usize = 8192;
 const BATCH_MAX: usize = 512;
 const BATCH_PAUSE: Duration = Duration::from_millis(200);
@@ -30,7 +31,8 @@ const INTERNAL: i32 = 1;
 const SERVER: i32 = 2;
 const FAILED: i32 = 2;
 
-/// For each method, the span inside that of the call, and the attribute for its key. Source: etcd.
+/// For each method, the name of the child span and the name of the attribute that holds the key.
+/// The names are etcd's.
 const INNER_SPANS: [(&str, &str, &str); 10] = [
     ("Range", "range", "range_begin"),
     ("RangeStream", "range_streaming", "range_begin"),
@@ -44,7 +46,7 @@ const INNER_SPANS: [(&str, &str, &str); 10] = [
     ("LeaseKeepAlive", "lease_renew", ""),
 ];
 
-/// Chooses calls and sends their spans.
+/// Samples calls and exports their spans.
 pub(crate) struct Tracer {
     per_million: u64,
     spans: mpsc::Sender<Span>,
@@ -53,7 +55,8 @@ pub(crate) struct Tracer {
 }
 
 impl Tracer {
-    /// Starts the task that sends, if the flags ask for traces. A member serves without them, too.
+    /// Starts the export task if the flags enable tracing. An invalid address only disables
+    /// tracing, so that the member still serves.
     pub(super) fn start(config: &Config) -> Option<Self> {
         if !config.enable_distributed_tracing {
             return None;
@@ -83,7 +86,8 @@ impl Tracer {
         self.seed.hash_one(self.draws.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Decides whether a call is traced: by its header `traceparent`, and without one by chance.
+    /// Decides whether a call is traced. The `traceparent` header decides if it is present;
+    /// otherwise the call is sampled at random.
     pub(super) fn choose(&self, header: Option<&[u8]>) -> Option<TraceParent> {
         if let Some((parent, is_sampled)) = header.and_then(parse) {
             return is_sampled.then_some(parent);
@@ -140,7 +144,8 @@ impl Tracer {
     }
 }
 
-/// Reads `00-TRACE-SPAN-FLAGS`. Also returns whether the caller records this trace.
+/// Parses a `traceparent` header, `00-TRACE-SPAN-FLAGS`. Also returns whether the caller samples
+/// this trace.
 fn parse(header: &[u8]) -> Option<(TraceParent, bool)> {
     let mut fields = std::str::from_utf8(header).ok()?.split('-');
     let mut hex =
@@ -153,7 +158,7 @@ fn parse(header: &[u8]) -> Option<(TraceParent, bool)> {
     (version != 0xff && trace != 0 && span != 0).then_some((parent, flags & 1 == 1))
 }
 
-/// Attributes for the texts that are not empty.
+/// Builds a string attribute for each pair whose value is not empty.
 fn texts<const N: usize>(pairs: [(&str, &[u8]); N]) -> Vec<Attribute> {
     let attribute = |(key, text): (&str, &[u8])| {
         let value = Some(Value { text: Some(shortened(text)), number: None });

@@ -1,5 +1,5 @@
-//! The calls of the last five minutes: their sums by client, method and kind of key, and the slowest
-//! ones. Also the connections that were cut while they were idle.
+//! Statistics of the calls in the last five minutes: totals by client, method and kind of key, and
+//! the slowest calls. Also records the connections that were dropped while they were idle.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, VecDeque};
@@ -21,41 +21,43 @@ const TICKS_PER_PERIOD: u32 = 10;
 const PERIODS: usize = 30;
 /// Threads record in different shards, so that they do not wait for each other.
 const SHARDS: usize = 8;
-/// Most sums per shard and tick. Further ones are left out, unless their call is expensive.
+/// The maximum number of sums per shard and tick. Calls with further subjects are not counted,
+/// unless they are expensive.
 const SUMS_MAX: usize = 1024;
 const EXPENSIVE: Duration = Duration::from_millis(10);
 /// A period keeps this many of its most expensive sums, and of its slowest calls.
 const SUMS_KEPT: usize = 512;
 const SLOW_KEPT: usize = 10;
-/// Number of cut connections that are remembered.
+/// The number of dropped idle connections that are remembered.
 const CUTS_KEPT: usize = 64;
 const RESUMES_WITHIN: Duration = Duration::from_secs(3);
 
-/// Who has asked for what. The texts are ready to be shown.
+/// The client, user, method and key by which calls are grouped. The strings are already escaped for
+/// display.
 #[derive(Clone)]
 pub(crate) struct Subject {
-    /// The client.
+    /// The client that made the call.
     pub client: Arc<Client>,
-    /// Its user.
+    /// The user who made the call.
     pub user: String,
     /// The method, or `List` for a read of a range.
     pub method: String,
-    /// The key, or in a sum its kind.
+    /// The key of a single call or, in a sum, the prefix that identifies the kind of key.
     pub key: String,
 }
 
-/// Calls with the same subject.
+/// The totals of the calls that have the same subject.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Sum {
-    /// Their number.
+    /// The number of calls.
     pub calls: u64,
-    /// The number of those that failed.
+    /// The number of calls that failed.
     pub failed: u64,
-    /// Size of their responses.
+    /// The total size of the responses.
     pub bytes: u64,
-    /// Size of the commands that they have had applied.
+    /// The total size of the commands that were applied for the calls.
     pub written: u64,
-    /// Their durations. Streams have none.
+    /// The total duration of the calls. Streams add nothing to it.
     pub time: Duration,
 }
 
@@ -72,26 +74,26 @@ impl Sum {
 /// One of the slowest calls.
 #[derive(Clone)]
 pub(crate) struct SlowCall {
-    /// Who has asked for what.
+    /// The client, user, method and key of the call.
     pub subject: Subject,
-    /// When it ended.
+    /// When the call ended.
     pub end: Instant,
-    /// Its duration.
+    /// The duration of the call.
     pub time: Duration,
-    /// The part of it spent waiting for a majority.
+    /// The part of the duration that was spent waiting for a quorum.
     pub replication: Duration,
-    /// The part of it spent in the store.
+    /// The part of the duration that was spent in the store.
     pub apply: Duration,
 }
 
-/// The calls of some time.
+/// The statistics of the calls in a period of time.
 #[derive(Default)]
 pub(crate) struct Period {
-    /// Its length.
+    /// The length of the period.
     pub ticks: u32,
-    /// By the hash of their subject.
+    /// The totals, keyed by the hash of their subject.
     pub sums: HashMap<u64, (Subject, Sum), RandomState>,
-    /// The slowest first.
+    /// The slowest calls, in descending order of duration.
     pub slowest: Vec<SlowCall>,
 }
 
@@ -122,14 +124,14 @@ impl Period {
     }
 }
 
-/// A connection with open streams that the other side has ended after a silence.
+/// A connection with open streams that the remote side closed after the connection had been idle.
 #[derive(Clone)]
 pub(crate) struct Cut {
-    /// Whose it was.
+    /// The client that owned the connection.
     pub(crate) client: Arc<Client>,
-    /// When it ended.
+    /// When the connection was closed.
     pub(crate) end: Instant,
-    /// Length of the silence.
+    /// How long the connection had been idle.
     pub(crate) idle: Duration,
 }
 
@@ -137,11 +139,12 @@ pub(crate) struct Cut {
 struct Shard {
     /// The calls since the last tick.
     period: Period,
-    /// Of reads and of writes, since they were last taken.
+    /// The latencies of reads and of writes since the last call of `take_latencies`.
     latencies: [Latencies; 2],
 }
 
-/// 0 for a method that reads keys, 1 for one that may write them.
+/// Returns 0 for a method that reads keys, 1 for a method that may write keys, and `None` for any
+/// other method.
 fn read_or_write(method: &str) -> Option<usize> {
     match method {
         "Range" | "List" => Some(0),
@@ -155,11 +158,12 @@ fn read_or_write(method: &str) -> Option<usize> {
 pub(crate) struct Window {
     hasher: foldhash::quality::RandomState,
     shards: [Mutex<Shard>; SHARDS],
-    /// The newest first.
+    /// The periods of the window, the newest first.
     periods: Mutex<VecDeque<Period>>,
-    /// Each with whether its client has come back for the rest. Otherwise it may have left by itself.
+    /// The dropped connections, each with whether its client has resumed a watch afterwards. A
+    /// client that has not resumed may have disconnected on purpose.
     cuts: Mutex<VecDeque<(Cut, bool)>>,
-    /// All reads and all writes of keys since the start.
+    /// The totals of all key reads and of all key writes since the member started.
     pub(crate) totals: Mutex<[Sum; 2]>,
 }
 
@@ -189,7 +193,8 @@ impl Window {
         if period.sums.len() < room || period.sums.contains_key(&hash) {
             period.sums.entry(hash).or_insert_with(|| (subject(kind), Sum::default())).1.add(sum);
         }
-        // Hashing a password is slow on purpose.
+        // Password hashing is deliberately slow, so these methods are not ranked among the slowest
+        // calls.
         if matches!(method, "Authenticate" | "UserAdd" | "UserChangePassword") {
             return;
         }
@@ -214,7 +219,8 @@ impl Window {
         }
     }
 
-    /// Notes that a client watches from a revision, as it does after it has lost its stream.
+    /// Records that a client has created a watch at a start revision, as a client does after losing
+    /// its stream.
     pub(crate) fn record_resumption(&self, client: &Arc<Client>) {
         let mut cuts = self.cuts.lock();
         let recent = cuts.iter_mut().take_while(|(cut, _)| cut.end.elapsed() < RESUMES_WITHIN);
@@ -251,7 +257,7 @@ impl Window {
         all
     }
 
-    /// The calls of the last 10 to 20 seconds, and those of the whole window.
+    /// Returns the statistics of the last 10 to 20 seconds, and the statistics of the whole window.
     pub(crate) fn read(&self) -> [Period; 2] {
         let periods = self.periods.lock();
         [2, PERIODS].map(|count| {
@@ -261,7 +267,8 @@ impl Window {
         })
     }
 
-    /// The last connections that were cut and whose clients have resumed, the newest first.
+    /// Returns the most recent dropped connections whose clients have resumed a watch, the newest
+    /// first.
     pub(crate) fn cuts(&self) -> Vec<Cut> {
         self.cuts
             .lock()

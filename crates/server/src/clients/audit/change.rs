@@ -1,4 +1,5 @@
-//! What a command changes, without values and passwords.
+//! Describes the changes that a command makes, for the audit log. Values and passwords are left
+//! out.
 
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::request_op::Request;
@@ -6,7 +7,7 @@ use kelson_api::etcdserverpb::response_op::Response;
 use kelson_api::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest, TxnResponse};
 use kelson_storage::Reply;
 
-/// The subject of one line.
+/// The change that one line of the audit log describes.
 #[derive(Default)]
 pub(super) struct Change<'a> {
     pub(super) operation: &'a str,
@@ -14,11 +15,12 @@ pub(super) struct Change<'a> {
     pub(super) range_end: &'a [u8],
     pub(super) lease: i64,
     pub(super) deleted: Option<i64>,
-    /// What is changed, if it is not a key.
+    /// The changed object if it is not a key, such as a user or a role.
     pub(super) target: String,
 }
 
-/// The changes of a command. Without a reply, a transaction has those of both its branches.
+/// Returns the changes of a command. For a transaction without a reply, the changes of both
+/// branches are returned.
 pub(super) fn changes<'a>(op: &'a Op, reply: Option<&Reply>) -> Vec<Change<'a>> {
     let named = |operation, target: &str| Change {
         operation,

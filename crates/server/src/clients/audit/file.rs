@@ -1,5 +1,6 @@
-//! Writes the lines of the audit log on a thread of its own, and rotates the file. A slow or full disk
-//! never stops the member: lines wait in memory, and beyond a limit a line tells how many are missing.
+//! Writes the lines of the audit log on a thread of its own, and rotates the file. A slow or full
+//! disk never stops the member: lines wait in memory, and beyond a limit they are dropped and one
+//! line reports how many.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -13,28 +14,32 @@ use kelson_report::text::timestamp;
 use parking_lot::Mutex;
 
 const WRITE_EVERY: Duration = Duration::from_millis(100);
-/// Most bytes that wait, beside those of a write that has failed.
+/// The maximum number of queued bytes, not counting the bytes of a failed write.
 const WAITING_MAX: usize = 32 << 20;
 
-/// Refusals may take the size of a file divided by this.
+/// Lines of refused calls may fill the maximum size of a file divided by this number.
 const REFUSALS_PART: u64 = 10;
 
 pub(super) struct AuditFile {
     path: String,
     size_max: u64,
     keep: u32,
-    /// The lines, and how many did not fit behind them.
+    /// The queued lines, and the number of later lines that were dropped because the queue was
+    /// full.
     waiting: Mutex<(Vec<u8>, u64)>,
-    /// What the file has not taken yet. It may begin within a line.
+    /// The bytes that have left the queue but are not yet written. They may begin in the middle of
+    /// a line.
     unwritten: Mutex<Vec<u8>>,
     pub(super) lost: AtomicU64,
-    /// Bytes of the refusals in the present file, and its length after the last write.
+    /// The bytes of refused calls in the current file. `len` is the file's length after the last
+    /// write.
     refusals: AtomicU64,
     len: AtomicU64,
 }
 
 impl AuditFile {
-    /// Checks that the file can be written, and starts the thread. It ends with the last handle.
+    /// Checks that the file can be written, and starts the writer thread. The thread exits when the
+    /// last handle is dropped.
     pub(super) fn start(config: &Config) -> io::Result<Arc<Self>> {
         let file = Self::run(
             config.audit_log.clone(),
@@ -45,13 +50,15 @@ impl AuditFile {
         Ok(file)
     }
 
-    /// The file for further refusals; `None` if this one never rotates, so that they push nothing out.
+    /// Starts a second file for the refused calls that exceed their share of this file. Returns
+    /// `None` if this file never rotates, because refusals then cannot displace other lines.
     pub(super) fn start_for_refusals(&self) -> io::Result<Option<Arc<Self>>> {
         let rotates = self.size_max > 0 && fs::symlink_metadata(&self.path)?.is_file();
         rotates.then(|| Self::run(format!("{}.refused", self.path), self.size_max, 1)).transpose()
     }
 
-    /// Counts the line of a refusal. Returns false if refusals have had their part of the file.
+    /// Counts the `len` bytes of the line of a refused call. Returns false if refusals have used up
+    /// their share of the file.
     pub(super) fn admit_refusal(&self, len: usize) -> bool {
         self.refusals.fetch_add(len as u64, Ordering::Relaxed) < self.size_max / REFUSALS_PART
     }
@@ -111,7 +118,8 @@ impl AuditFile {
         self.write(&mut unwritten)
     }
 
-    /// Opens the file each time, so that other programs may move it.
+    /// Appends `bytes` to the file. The file is reopened for each write, so that other programs may
+    /// move it.
     fn write(&self, bytes: &mut Vec<u8>) -> io::Result<()> {
         if bytes.is_empty() {
             return Ok(());
@@ -126,7 +134,7 @@ impl AuditFile {
                 written => drop(bytes.drain(..written)),
             }
         }
-        // A link such as /dev/stdout must stay where it is.
+        // A symbolic link such as /dev/stdout must not be rotated.
         let found = fs::symlink_metadata(&self.path)?;
         self.len.store(found.len(), Ordering::Relaxed);
         if found.is_file() && self.size_max > 0 && found.len() >= self.size_max {

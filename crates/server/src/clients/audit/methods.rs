@@ -1,5 +1,5 @@
-//! Which calls have a line. A method that is not known to only read counts as a change, so a new one
-//! is logged without a word about it here.
+//! Decides which RPCs are written to the audit log. A method that is not listed as read-only counts
+//! as a change, so a new method is logged without being added here.
 
 use kelson_api::Error;
 use tonic::{Code, Status};
@@ -28,7 +28,7 @@ const READS: [&str; 21] = [
     "Report",
 ];
 
-/// The methods whose operation has another name than their words.
+/// The methods whose operation name in the audit log is not derived from the method name.
 const OPERATIONS: [(&str, &str); 9] = [
     ("DeleteRange", "delete"),
     ("UserChangePassword", "user passwd"),
@@ -45,7 +45,8 @@ pub(super) fn only_reads(method: &str) -> bool {
     READS.contains(&method)
 }
 
-/// Whether a call has failed for want of a login or a permission. Elections tell that only by the text.
+/// Whether a call has failed for lack of a login or a permission. The election service shows that
+/// only in the error text.
 pub(super) fn is_denial(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
         || [Error::UserEmpty, Error::AuthFailed, Error::PermissionDenied, Error::InvalidAuthToken]
@@ -53,7 +54,7 @@ pub(super) fn is_denial(status: &Status) -> bool {
             .any(|error| error.text() == status.message())
 }
 
-/// `member add` for `MemberAdd`.
+/// Returns the operation name of a method, for example `member add` for `MemberAdd`.
 pub(super) fn operation(method: &str) -> String {
     if let Some((_, operation)) = OPERATIONS.iter().find(|(known, _)| *known == method) {
         return (*operation).to_owned();

@@ -1,7 +1,7 @@
-//! `--audit-log`: one line of JSON for each change that a client asks this member for, and for each
-//! call that it denies. Only this member knows the client's address, so the logs of all members
-//! together tell the whole story. Every call ends in `Audit::end`, which writes the line unless the
-//! call has proposed something: a proposal has more exact lines.
+//! `--audit-log`: writes one line of JSON for each change that a client requests from this member,
+//! and for each call that the member denies. Only this member has the client's address, so a
+//! complete record needs the logs of all members. Every call ends in `Audit::end`, which writes the
+//! line unless the call has made a proposal. A proposal writes more detailed lines itself.
 
 mod change;
 mod file;
@@ -25,19 +25,20 @@ use super::call::{Audited, Call};
 use change::{Change, changes};
 use file::AuditFile;
 
-/// The result of a change that may still be made, because its call has ended before the answer.
+/// The result that is logged if a call ends before its outcome is known. The change may still be
+/// applied.
 const UNKNOWN: &str = "unknown";
 
-/// Most bytes of a key or another text of the client in a line.
+/// The maximum number of bytes that a line shows of a key or of other text from the client.
 const TEXT_MAX: usize = 1024;
 
-/// How long a member that stops waits for the file.
+/// How long a member that is shutting down waits for the audit log to be flushed.
 const FLUSH_MAX: Duration = Duration::from_secs(5);
 
 /// The audit log of a member.
 pub(crate) struct Audit {
     file: Arc<AuditFile>,
-    /// Takes the refusals for which `file` has no room.
+    /// The overflow file for refused calls that exceed their share of `file`.
     refused: Option<Arc<AuditFile>>,
     include: Vec<String>,
     exclude: Vec<String>,
@@ -65,7 +66,7 @@ struct Line<'a> {
 }
 
 impl Audit {
-    /// Opens the file; `None` without the flag.
+    /// Opens the audit log. Returns `None` without `--audit-log`.
     pub(crate) fn open(config: &Config) -> io::Result<Option<Self>> {
         if config.audit_log.is_empty() {
             return Ok(None);
@@ -78,19 +79,21 @@ impl Audit {
         Ok(Some(Self { refused: file.start_for_refusals()?, file, include, exclude }))
     }
 
-    /// Number of lines that found no room.
+    /// The number of lines that were dropped because the queue was full.
     #[must_use]
     pub(crate) fn lost(&self) -> u64 {
         self.refused.iter().chain([&self.file]).map(|file| file.lost.load(Ordering::Relaxed)).sum()
     }
 
-    /// Writes the lines that wait. A volume that hangs must not keep the member from stopping.
+    /// Writes the queued lines. The wait has a timeout, because a hanging volume must not keep the
+    /// member from shutting down.
     pub(crate) async fn flush(&self) {
         let file = Arc::clone(&self.file);
         let (done, flushed) = tokio::sync::oneshot::channel();
         let refused = self.refused.clone();
         let flush = move || file.flush().and(refused.map_or(Ok(()), |file| file.flush()));
-        // The runtime would wait for a thread of its own pool.
+        // Use a separate thread, because the runtime's shutdown would wait for a thread of its
+        // blocking pool.
         let started = std::thread::Builder::new().spawn(move || done.send(flush()));
         let result = match tokio::time::timeout(FLUSH_MAX, flushed).await {
             Ok(Ok(result)) => result,
@@ -101,8 +104,8 @@ impl Audit {
         }
     }
 
-    /// Logs the end of a call, unless it has its lines or has only read. `status` is `None` if it
-    /// has succeeded.
+    /// Logs the end of a call, unless the call was already logged or is a permitted read. `status`
+    /// is `None` if the call has succeeded.
     pub(crate) fn end(&self, call: &Call, method: &str, status: Option<&Status>) {
         let notes = call.notes();
         let needs_line = match notes.audited {
@@ -129,12 +132,12 @@ impl Audit {
         self.write(Some(call), &change, None, result);
     }
 
-    /// Begins the lines of a command.
+    /// Starts auditing a command. The returned value writes the lines once the result is known.
     pub(crate) fn command<'a>(&'a self, call: &'a Call, op: &Op) -> Pending<'a> {
         self.pending(Some(call), Subject::Command(op.clone()))
     }
 
-    /// Begins the line of a change of members. Healing makes one without a call of a client.
+    /// Starts auditing a membership change. `call` is `None` for a change that auto-healing makes.
     pub(crate) fn members<'a>(
         &'a self,
         call: Option<&'a Call>,
@@ -164,7 +167,8 @@ impl Audit {
         self.write(None, &change, Some(revision), "ok");
     }
 
-    /// A deleted range is logged if it touches an included prefix, unless it lies in an excluded one.
+    /// Whether the prefix filters let a change be logged. A deleted range is logged if it overlaps
+    /// an included prefix, unless it lies entirely in an excluded prefix.
     fn is_wanted(&self, change: &Change<'_>) -> bool {
         let Change { operation, key, range_end, .. } = *change;
         let is_endless = range_end == b"\0";
@@ -172,7 +176,8 @@ impl Audit {
             key.starts_with(prefix) || key < prefix && (is_endless || prefix < range_end)
         };
         let lies_in = |prefix: &[u8]| {
-            // The last byte of a text is never 0xff.
+            // The prefix is UTF-8, so its last byte is never 0xff and the increment cannot
+            // overflow.
             let end = || {
                 prefix.iter().enumerate().map(|(at, byte)| byte + u8::from(at + 1 == prefix.len()))
             };
@@ -205,7 +210,8 @@ impl Audit {
             result: shown(result.as_bytes()),
         };
         let line = serde_json::to_vec(&line).expect("numbers and texts always serialize");
-        // A caller without a login can hang up, too, so unknown results count as refusals.
+        // An unauthenticated caller can cause an unknown result by disconnecting, so unknown
+        // results count as refusals too.
         let is_refusal = result != "ok";
         match &self.refused {
             Some(other) if is_refusal && !self.file.admit_refusal(line.len()) => other.push(&line),
@@ -219,8 +225,8 @@ enum Subject {
     Members(&'static str, String),
 }
 
-/// A change without a result yet. If it is dropped, it is logged as unknown, so that no client can
-/// hide a change by hanging up.
+/// A change whose result is not yet known. If this value is dropped, the change is logged with an
+/// unknown result, so that a client cannot hide a change by disconnecting.
 pub(crate) struct Pending<'a> {
     audit: &'a Audit,
     call: Option<&'a Call>,
