@@ -1,4 +1,5 @@
-//! Lists the names of keys folder by folder, and the leases, a page at a time. Values are never read.
+//! Lists the names of keys folder by folder, and the leases, a page at a time. Values are never
+//! read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,21 +12,22 @@ use kelson_report::tables::{Cell, Table, number, text};
 use kelson_report::text::{shortened, shown};
 use kelson_storage::Reader;
 
-/// Rows of a page.
+/// The maximum number of rows on a page.
 const ROWS: usize = 100;
-/// Keys with this many equal bytes after the prefix count as a folder, so that an address stays short.
+/// Keys that share this many bytes after the prefix are grouped as a folder, so that the URL of a
+/// page stays short.
 const NAME_MAX: usize = 512;
 
 /// A page of a list.
 pub(crate) struct Page {
     pub(crate) table: Table,
-    /// For each row that is a folder, its prefix.
+    /// For each row, the prefix of the folder, or `None` if the row is a key.
     pub(crate) folders: Vec<Option<Bytes>>,
     /// Where the next page begins.
     pub(crate) next: Option<Bytes>,
 }
 
-/// The first key of a range, and the number of all.
+/// Returns the first key of a range, and the number of keys in the range.
 fn first(
     reader: &Reader,
     reads: &AtomicU64,
@@ -38,8 +40,8 @@ fn first(
     Ok(found.kvs.pop().map(|kv| (kv, found.count)))
 }
 
-/// The keys and folders directly below a prefix, beginning at `from`. A folder ends with a slash. `reads`
-/// counts the ranges that this takes.
+/// The keys and folders directly below a prefix, beginning at `from`. A folder ends with a slash.
+/// `reads` counts the range reads that this function makes.
 pub(super) fn keys(
     reader: &Reader,
     reads: &AtomicU64,
@@ -52,7 +54,7 @@ pub(super) fn keys(
     let mut folders = Vec::new();
     let mut next = None;
     while let Some((kv, _)) = first(reader, reads, (from.clone(), end.clone()))? {
-        // Only an address that somebody has changed begins behind the prefix.
+        // A key can lie outside the prefix only if `from` was edited in the URL.
         let Some(name) = kv.key.strip_prefix(prefix) else { break };
         if rows.len() == ROWS {
             next = Some(from);
@@ -80,7 +82,8 @@ pub(super) fn keys(
     Ok(Page { table: Table { view: "keys", title: "Keys", columns, rows }, folders, next })
 }
 
-/// The leases by their ids. `from` is that of the first one.
+/// Returns a page of the leases in the order of their ids. `from` is the big-endian id of the first
+/// lease.
 pub(super) fn leases(reader: &Reader, from: &[u8]) -> Page {
     let from = from.try_into().map_or(i64::MIN, i64::from_be_bytes);
     let mut leases = reader.leases().into_iter().skip_while(|lease| lease.id < from);

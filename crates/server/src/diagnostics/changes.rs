@@ -1,5 +1,6 @@
-//! Tells the changes of members and alarms as events. It compares the store with what it held a moment ago,
-//! so a change is told alike whether it came by the log, in a snapshot or from an etcd.
+//! Emits an event for each membership or alarm change. Changes are found by comparing the store
+//! with its state at the previous poll, so the event is the same whether the change came from the
+//! log, from a snapshot or from an etcd member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,15 +23,16 @@ struct View {
 
 impl View {
     fn of(reader: &Reader) -> Self {
-        // In this order, a member that is removed meanwhile still has its name.
+        // The members are read before the removed members, so that the name of a member that is
+        // removed in between is still available.
         let members = reader.members();
         let etcds = reader.etcd_members();
         Self { members, etcds, removed: reader.removed_members(), alarms: reader.alarms() }
     }
 }
 
-/// Tells what changes from this call on, until the future is dropped. Call it once the member has caught
-/// up, or a new one would tell the whole past of its cluster.
+/// Emits events for the changes after this call, until the future is dropped. Call it once the
+/// member has caught up, or a new member would emit events for the whole history of its cluster.
 pub(crate) fn run(migration: Arc<Migration>) -> impl Future<Output = ()> {
     let reader = migration.app.reader.clone();
     let mut old = View::of(&reader);
@@ -76,9 +78,10 @@ fn tell_member(migration: &Migration, old: &View, new: &View, row: &Member) {
         let detail = format!("{} has moved to {}", name(), urls());
         tell("member-moved", Some(id), "updated member", &detail);
     }
-    // A member that has never started counts as an etcd that may come.
+    // A member that has never started is counted as an etcd member, because it may start as one.
     let runs_etcd = new.etcds.contains(&id);
-    // Such a member has run Kelson for the whole window.
+    // A member whose rollback window has just ended ran Kelson during the whole window, so it has
+    // not changed its program.
     let ends_window = !runs_etcd && migration.had_window(id);
     if !before.client_ur_ls.is_empty() && old.etcds.contains(&id) != runs_etcd && !ends_window {
         let (code, change) = match runs_etcd {

@@ -1,4 +1,4 @@
-//! The figures that need the states of several members.
+//! Computes the figures of a report that depend on the states of several members.
 
 use kelson_report::model::{Member, State};
 
@@ -10,10 +10,11 @@ pub(super) fn complete(members: &mut [Member]) {
         all.iter().filter_map(|member| member.state.as_ref()).filter(|state| state.is_leader);
     let Some(leader) = leaders.max_by_key(|state| state.committed) else { return };
     for member in members {
-        // A new leader knows nothing about a member until that one has answered.
+        // A new leader has no match index for a member until that member has replied.
         let on_disk = leader.matched.get(&member.id).copied().filter(|index| *index > 0);
         let applied = member.state.as_ref().map(|state| state.applied);
-        // A stalled disk has a finding of its own, and its member serves what it has applied.
+        // A stalled disk is reported as a separate finding, and its member still serves the entries
+        // that it has applied.
         let is_stalled = member.state.as_ref().is_some_and(|state| state.disk_stall_ms > 0.0);
         let on_disk = on_disk.filter(|_| !is_stalled);
         if let Some(position) = on_disk.into_iter().chain(applied).min() {
@@ -31,7 +32,7 @@ pub(super) fn complete(members: &mut [Member]) {
             if let Some((name, sync_ms)) = last_of_majority(&all, leader, request.seconds_ago)
                 .filter(|_| request.network_ms > 0.0)
             {
-                // An entry waits for the sync that runs, and then for its own.
+                // An entry waits for at most two syncs: the sync in progress, and then its own.
                 request.disk_ms = request.network_ms.min(2.0 * sync_ms);
                 request.network_ms -= request.disk_ms;
                 request.disk_of = name.to_owned();
@@ -40,7 +41,8 @@ pub(super) fn complete(members: &mut [Member]) {
     }
 }
 
-/// The voter that completed a majority at some moment, and the time of its syncs then.
+/// Returns the name of the voter that completed the quorum `seconds_ago`, and the duration of that
+/// voter's syncs at the time.
 fn last_of_majority<'a>(
     all: &'a [Member],
     leader: &State,

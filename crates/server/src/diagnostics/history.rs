@@ -16,21 +16,22 @@ use crate::clients::latency::p99_ms_between;
 use kelson_config::groups::Groups;
 
 const SAMPLES: usize = 300;
-/// Ticks between two copies of the figures by prefix.
+/// The number of ticks between two snapshots of the usage by prefix.
 const USAGE_EVERY: u64 = 5;
 
-/// The newest come first.
+/// The recent measurements of this member, the newest first.
 #[derive(Default)]
 pub(super) struct History {
     pub(super) samples: Mutex<VecDeque<Sample>>,
-    /// The last two copies.
+    /// The last two snapshots of the usage by prefix.
     pub(super) usages: Mutex<VecDeque<(Arc<Usage>, Instant)>>,
-    /// The ranges that the status page has read since the last sample. They are no client's.
+    /// The number of range reads by the status page since the last sample. They are subtracted from
+    /// the reads of clients.
     pub(super) own_reads: AtomicU64,
 }
 
 impl History {
-    /// Measures until the future is dropped.
+    /// Takes a sample at each tick, until the future is dropped.
     pub(super) async fn run(&self, app: &App) {
         let log = app.node.log();
         let read =

@@ -1,4 +1,4 @@
-//! What the clients of this member do, as a report has it.
+//! Builds the part of a report that describes the load from this member's clients.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,9 +12,9 @@ use crate::app::App;
 use crate::clients::limited::Row;
 use crate::clients::window::{Period, SlowCall, Subject};
 
-/// Most clients that are listed.
+/// The maximum number of clients in a report.
 const CLIENTS_MAX: usize = 1000;
-/// Length of each other list.
+/// The length of the other lists in a report.
 const TOP: usize = 25;
 
 pub(super) fn load(app: &App) -> Load {
@@ -78,7 +78,8 @@ fn who(subject: &Subject) -> String {
     }
 }
 
-/// The most frequent calls, and those that have lately got the most bytes.
+/// Returns the most frequent calls, followed by the calls with the most response bytes in the
+/// recent period.
 fn requests(recent: &Period, all: &Period) -> Vec<Requests> {
     let rows = all.sums.iter().map(|(hash, (subject, sum))| {
         let lately = recent.sums.get(hash).map(|(_, sum)| *sum).unwrap_or_default();
@@ -104,7 +105,8 @@ fn requests(recent: &Period, all: &Period) -> Vec<Requests> {
     rows
 }
 
-/// The whole wait for a majority counts as network here. The disks' part needs all members.
+/// Describes a slow call. The whole wait for a quorum is attributed to the network here, because
+/// the disks' share can be computed only from the states of all members.
 fn slow_request(call: &SlowCall) -> SlowRequest {
     SlowRequest {
         client: who(&call.subject),

@@ -1,9 +1,10 @@
-//! What fills the cluster, what slows it and what is wrong with it, for the status page and the tools.
-//! Each member describes its own `state`; the one that is asked collects them, adds the fill of its
-//! store, and derives the findings. None of this needs a leader. The crate `kelson-report` has the model.
+//! Reports on the cluster's space usage, performance and problems, for the status page and the
+//! tools. Each member describes its own `state`; the member that serves the report collects these
+//! states, adds the space usage of its store, and derives the findings. None of this needs a
+//! leader. The crate `kelson-report` defines the data model.
 //!
-//! `service` serves the reports over gRPC, and `status` as a web page. `changes` emits an event for each
-//! membership or alarm change.
+//! `service` serves the reports over gRPC, and `status` as a web page. `changes` emits an event for
+//! each membership or alarm change.
 
 mod browse;
 pub(crate) mod changes;
@@ -41,25 +42,26 @@ use history::History;
 
 /// Longest wait for the state of a member.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
-/// The members are asked at most this often, however many people look.
+/// The states of the members are cached for this long, however many viewers request a report.
 const FRESH: Duration = Duration::from_millis(500);
-/// Largest state of a member. Unit: bytes.
+/// The maximum size of a member's encoded state. Unit: bytes.
 const STATE_MAX: usize = 32 << 20;
 
-/// Who reads a report.
+/// The reader of a report, which determines how much the report shows.
 pub(crate) enum Viewer {
-    /// May see everything.
+    /// A viewer who may see everything.
     Root,
-    /// Sees the keys that this user may read, and no clients.
+    /// A user who sees the keys that the user may read, but no clients.
     User(AuthInfo),
-    /// Has a client certificate, whose rights are not known yet. Sees members and events, but no keys and no clients.
+    /// A viewer with a client certificate whose permissions are not known yet. This viewer sees
+    /// members and events, but no keys and no clients.
     Certified,
-    /// Sees ids and figures.
+    /// An unauthenticated viewer, who sees only ids and numbers.
     Stranger,
 }
 
 impl Viewer {
-    /// Whether names, addresses and events are hidden, too.
+    /// Whether names, addresses and events are hidden from this viewer.
     pub(crate) fn is_anonymous(&self) -> bool {
         match self {
             Self::Root | Self::Certified => false,
@@ -69,7 +71,7 @@ impl Viewer {
     }
 }
 
-/// Whether each connection with TLS to a client or metrics listener has shown a certificate.
+/// Whether the client and metrics listeners require a client certificate on every TLS connection.
 pub(crate) fn needs_certificate(config: &Config) -> bool {
     config.client_tls.client_cert_auth || !config.client_tls.trusted_ca_file.is_empty()
 }
@@ -81,10 +83,11 @@ pub(crate) struct Reporter {
     restore: Arc<RestoreState>,
     backups: Arc<BackupState>,
     config: Config,
-    /// See [`State::migrated_release`].
+    /// The etcd release from which this member was migrated. See [`State::migrated_release`].
     release: OnceLock<Option<String>>,
     history: History,
-    /// The members as they were last seen. The lock lets one report be made at a time.
+    /// The cached states of the members, and when they were collected. The lock also ensures that
+    /// only one report is built at a time.
     seen: Mutex<Option<(Instant, Vec<Member>)>>,
     browsing: Mutex<()>,
 }
@@ -111,7 +114,7 @@ impl Reporter {
 
     /// Records the history until the future is dropped.
     pub(crate) async fn run(self: Arc<Self>) {
-        // At the start, while etcd's files are still there.
+        // Record the etcd release at startup, while etcd's files still exist.
         drop(self.blocking(Self::release).await);
         self.history.run(&self.app).await;
     }
@@ -130,7 +133,8 @@ impl Reporter {
         if self.app.reader.check_admin(&user).is_ok() { Viewer::Root } else { Viewer::User(user) }
     }
 
-    /// Who asks a member that is not ready. Its users and tokens may be outdated, so none counts.
+    /// Returns the viewer for a request to a member that is not ready. The member's users and
+    /// tokens may be outdated, so they are ignored.
     pub(crate) fn early_viewer(&self, is_over_tls: bool) -> Viewer {
         match is_over_tls && needs_certificate(&self.config) {
             true => Viewer::Certified,
@@ -169,7 +173,7 @@ impl Reporter {
         .await
     }
 
-    /// The caller checks that only root asks `for_support`.
+    /// Builds a report for `viewer`. The caller must ensure that only root can set `for_support`.
     pub(crate) async fn report(
         self: &Arc<Self>,
         viewer: Viewer,
@@ -187,7 +191,7 @@ impl Reporter {
         self.blocking(move |reporter| reporter.assemble(&viewer, members)).await
     }
 
-    /// A page of the keys below a prefix or, without one, of the leases.
+    /// Returns a page of the keys below `prefix`, or a page of the leases if `prefix` is `None`.
     pub(crate) async fn browse(
         self: &Arc<Self>,
         viewer: Viewer,
@@ -209,7 +213,7 @@ impl Reporter {
                 None => "Leases are shown to those who may see all keys.",
             }));
         }
-        // One at a time, however many people look.
+        // Build one page at a time, however many viewers request one.
         let _guard = self.browsing.lock().await;
         self.blocking(move |Self { app, history, .. }| match prefix {
             Some(prefix) => Ok(browse::keys(&app.reader, &history.own_reads, &prefix, &from)?),
@@ -258,7 +262,8 @@ impl Reporter {
         };
         report.findings = find(&report);
         if viewer.is_anonymous() {
-            // The events have counted for the findings, so that everybody sees the same health.
+            // The events are removed only after the findings were derived, so that every viewer
+            // sees the same health.
             report.members.iter_mut().flat_map(|it| &mut it.state).for_each(|it| it.events.clear());
         }
         report
@@ -296,13 +301,14 @@ impl Reporter {
         member.is_unreachable = matches!(&answer, Ok(Err(status)) if is_refused(status));
         match answer {
             Ok(Ok(state)) => {
-                // A clock that agrees with this one shows a time between question and answer.
+                // If the member's clock agrees with the local clock, its time lies between the
+                // request and the reply, and the offset is zero.
                 member.clock_offset_ms = state.unix_ms - state.unix_ms.max(asked).min(unix_ms());
                 member.awaits_etcd =
                     !state.has_rollback_window() && app.reader.etcd_members().contains(&row.id);
                 member.state = Some(state);
             }
-            // The words of the library, such as "http2 error", tell an operator nothing.
+            // The library's error texts, such as "http2 error", are of no use to an operator.
             Ok(Err(status))
                 if status.source().is_some() && status.message().ends_with(" error") =>
             {
@@ -330,7 +336,8 @@ impl Reporter {
     }
 }
 
-/// Whether the machine of a member has said that nothing listens at its peer URL.
+/// Whether the connection to a member was refused, which means that nothing listens at its peer
+/// URL.
 fn is_refused(status: &Status) -> bool {
     let mut causes = std::iter::successors(Some(status as &dyn Error), |&error| error.source());
     causes.any(|error| {

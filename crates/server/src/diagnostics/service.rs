@@ -21,7 +21,7 @@ pub(crate) fn server(reporter: &Arc<Reporter>) -> InsightServer<InsightService> 
     InsightServer::new(InsightService { reporter: Arc::clone(reporter), is_ready: true })
 }
 
-/// The service before the member is ready.
+/// The report service that is used until the member is ready.
 #[derive(Clone)]
 pub(crate) struct EarlyReport(InsightServer<InsightService>);
 
@@ -66,7 +66,8 @@ impl Insight for InsightService {
         if for_support {
             caller.require_admin().await?;
         }
-        // Without a user, the report has no more than /metrics shows to anybody. A login would need a leader.
+        // An unauthenticated caller gets a report too, because a login would need a leader. That
+        // report contains no more than /metrics shows to anybody.
         let viewer = reporter.viewer(caller.auth_info().await?);
         let report = reporter.report(viewer, for_support).await?;
         Ok(reply(&report))

@@ -1,4 +1,4 @@
-//! What this member says about itself in a report.
+//! Builds this member's own state for a report.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -18,7 +18,7 @@ use crate::migration::rollback;
 use crate::scrape::{self, Sources};
 use crate::{backups, logging};
 
-/// Reads files, so it may block.
+/// Collects the state of this member. This reads files, so it may block.
 pub(super) fn state(reporter: &Reporter) -> State {
     let Reporter { sources, restore, config, history, .. } = reporter;
     let Sources { app, probes, migration } = sources;
@@ -80,14 +80,16 @@ pub(super) fn state(reporter: &Reporter) -> State {
     }
 }
 
-/// The median of the last five seconds that had syncs, so that a single slow one is no finding.
+/// Returns the median sync time of the last five seconds that had syncs, so that a single slow sync
+/// does not cause a finding.
 fn usual_sync_ms(history: &[Sample]) -> f64 {
     let mut times: Vec<f64> = history.iter().filter_map(|sample| sample.sync_ms).take(5).collect();
     times.sort_by(f64::total_cmp);
     times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0.0)
 }
 
-/// The files that can be read, and the flags of the others.
+/// Returns the remaining validity of each readable certificate file, and the flags whose files
+/// cannot be read.
 fn certificates(config: &Config, now: i64) -> (Vec<Certificate>, Vec<String>) {
     let is_certificate =
         |name: &str| name.ends_with("cert-file") || name.ends_with("trusted-ca-file");
@@ -100,7 +102,8 @@ fn certificates(config: &Config, now: i64) -> (Vec<Certificate>, Vec<String>) {
         let ends = all.filter_map(|der| {
             Some(x509_parser::parse_x509_certificate(&der).ok()?.1.validity().not_after.timestamp())
         });
-        // A chain needs all its certificates. A list of CAs may keep one that was replaced.
+        // A chain expires with its first certificate. A list of CAs expires with its last, because
+        // it may still contain a CA that was replaced.
         match if flag.ends_with("ca-file") { ends.max() } else { ends.min() } {
             Some(end) => readable.push(Certificate { flag, seconds_left: end - now }),
             None if path.is_empty() => {}

@@ -1,5 +1,6 @@
-//! The page `/status`. It only reads, and shows names only to those who have proven to be clients: by a certificate, by
-//! a login, or by coming to a client URL. Whoever else reaches the metrics listener gets ids and figures, as from etcd.
+//! The read-only page `/status`. It shows names only to viewers who have proven to be clients: by a
+//! certificate, by a login, or by connecting to a client URL. Anybody else who reaches the metrics
+//! listener sees only ids and numbers, as with etcd.
 
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
@@ -26,24 +27,26 @@ use crate::net::plain_http::{
 };
 use crate::services::caller::Caller;
 
-/// Even if a key got into the page as markup, it could neither run nor load anything.
+/// The Content-Security-Policy of the page. Even if a key were rendered as markup, it could neither
+/// run scripts nor load anything.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Most folders that are named above a list of keys.
+/// The maximum number of folders in the breadcrumb path above a list of keys.
 const PATH_MAX: usize = 16;
 
 pub(crate) struct StatusPage {
     /// Set once the member runs.
     pub(crate) reporter: OnceLock<Arc<Reporter>>,
-    /// Checks passwords.
+    /// The JSON gateway, to which logins are forwarded to check the password.
     gateway: Gateway,
     is_on: bool,
     is_on_client_urls: bool,
     is_public: bool,
     needs_certificate: bool,
     takes_plain_logins: bool,
-    /// Whether each client listener with HTTP gives keys, too.
+    /// Whether the JSON gateway is enabled, so that every client listener with HTTP serves keys
+    /// anyway.
     serves_gateway: bool,
 }
 
@@ -71,7 +74,8 @@ impl StatusPage {
         self.is_on && is_here && (is_root || path == "/status" || path.starts_with("/status/"))
     }
 
-    /// All listeners with TLS check certificates in the same way.
+    /// Whether a client certificate is required and the request has none. All TLS listeners verify
+    /// certificates in the same way, so any request over TLS has one.
     fn lacks_certificate<B>(&self, request: &Request<B>) -> bool {
         self.needs_certificate && request.extensions().get::<OverTls>().is_none()
     }
@@ -86,8 +90,8 @@ impl StatusPage {
         self.needs_certificate && !self.lacks_certificate(request)
     }
 
-    /// Whether the sender may see all keys without naming a user. A member that is not ready may have missed that
-    /// users were enabled.
+    /// Whether the sender may see all keys without logging in. A member that is not ready does not
+    /// rely on its auth state, because it may have missed that authentication was enabled.
     pub(crate) fn is_open_to<B>(&self, listener: ListenerKind, request: &Request<B>) -> bool {
         let has_users =
             self.reporter.get().is_none_or(|reporter| reporter.app.reader.is_auth_enabled());
@@ -129,7 +133,8 @@ impl StatusPage {
         response
     }
 
-    /// Also returns the name of the user who is logged in, if one is.
+    /// Determines the viewer of a request. Also returns the name of the logged-in user, or an empty
+    /// string.
     async fn viewer(
         &self,
         reporter: &Reporter,
@@ -178,7 +183,8 @@ impl StatusPage {
         with_type("application/json", json.expect("numbers and texts always serialize"))
     }
 
-    /// Keys are bytes, so the parameters `prefix` and `from` have them in Base64.
+    /// Serves a page of keys or leases. Keys are arbitrary bytes, so the parameters `prefix` and
+    /// `from` are encoded in Base64.
     async fn browse(&self, listener: ListenerKind, request: &Request<()>) -> HttpResponse {
         let Some(reporter) = self.reporter.get() else {
             return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
@@ -193,7 +199,8 @@ impl StatusPage {
         };
         let keys = (request.uri().path() == "/status/keys.json").then(|| prefix.clone());
         let ends = (1..=prefix.len()).filter(|end| *end == prefix.len() || prefix[end - 1] == b'/');
-        // The last folders on the way to the prefix, each with its name and its address.
+        // Build the breadcrumb path: the last folders of the prefix, each with its name and its
+        // encoded prefix.
         let ends: Vec<usize> = std::iter::once(0).chain(ends).collect();
         let steps = ends.windows(2).skip(ends.len().saturating_sub(PATH_MAX));
         let path: Vec<_> = steps
