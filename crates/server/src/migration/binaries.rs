@@ -1,4 +1,5 @@
-//! Which binary each member has last answered with, and when the rollback window of this one ends.
+//! Tracks which binary (etcd or Kelson) each member ran at its last probe reply, and computes when
+//! this member's rollback window ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -11,11 +12,12 @@ use tonic::metadata::MetadataMap;
 
 use crate::events::unix_ms;
 
-/// In the reply with the version, from a member whose window is open: how many milliseconds ago it last knew
-/// of a running etcd. It is no time of day, because clocks differ.
+/// A header in the probe reply of a member whose rollback window is open. It holds the milliseconds
+/// since that member last had evidence of a running etcd. The value is relative, because the
+/// members' clocks may differ.
 const ETCD_SEEN_AGO: &str = "kelson-etcd-seen-ago";
 
-/// What runs on a member.
+/// The program that runs on a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Binary {
     Etcd,
@@ -25,19 +27,20 @@ pub(super) enum Binary {
 /// When an open rollback window ends.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum WindowDeadline {
-    /// After so much more time, whatever the clock says.
+    /// The window ends after this much more time, measured with the monotonic clock.
     In(Duration),
-    /// Not while these members run etcd, or have not answered since this one started.
+    /// The window stays open while these members run etcd, or have not replied since this member
+    /// started.
     WaitsFor(Vec<u64>),
 }
 
-/// The time of day after a duration, for people. Unit: milliseconds since 1970.
+/// Returns the wall-clock time after `left` has passed, for display. Unit: milliseconds since 1970.
 pub(super) fn unix_ms_after(left: Duration) -> i64 {
     unix_ms().saturating_add(left.as_millis().try_into().unwrap_or(i64::MAX))
 }
 
 pub(super) struct Binaries {
-    /// `--rollback-window`.
+    /// The length of the rollback window, from `--rollback-window`.
     window_length: Duration,
     known: Mutex<Known>,
 }
@@ -45,9 +48,10 @@ pub(super) struct Binaries {
 #[derive(Default)]
 struct Known {
     binaries: BTreeMap<u64, Binary>,
-    /// The members that have told of an open window.
+    /// The members that have reported an open rollback window.
     had_window: BTreeSet<u64>,
-    /// The last answer of an etcd, or the last such time that a member has told.
+    /// The latest time at which an etcd member was seen running, by this member or according to
+    /// another member's reply.
     etcd_seen: Option<Instant>,
 }
 
@@ -56,7 +60,8 @@ impl Binaries {
         Self { window_length, known: Mutex::default() }
     }
 
-    /// Records an answer. Returns whether the member has changed its binary in a way that the log does not tell.
+    /// Records a member's probe reply. Returns whether the member has changed its binary within a
+    /// rollback window, which the Raft log does not record.
     pub(super) fn hear(&self, member: u64, binary: Binary, metadata: &MetadataMap) -> bool {
         let told = metadata.get(ETCD_SEEN_AGO).and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
         let seen_ago_ms = if binary == Binary::Etcd { Some(0) } else { told };
@@ -69,7 +74,8 @@ impl Binaries {
         before.is_some_and(|before| before != binary) && known.had_window.contains(&member)
     }
 
-    /// Only the time in the member's files: one that it has heard would grow on each way around.
+    /// Adds the time at which an etcd was last seen to a probe reply. Only the time in this
+    /// member's own files is sent: a time from another member would move later with each hop.
     pub(super) fn tell(rollback: &RollbackState, metadata: &mut MetadataMap) {
         if let Some(window) = rollback.window().filter(|window| window.is_open()) {
             let ago = window.etcd_seen().elapsed().as_millis() as u64;
@@ -85,7 +91,7 @@ impl Binaries {
         self.known.lock().had_window.contains(&member)
     }
 
-    /// `None` unless this member's window is open.
+    /// Returns when this member's rollback window ends, or `None` if the window is not open.
     pub(super) fn deadline(
         &self,
         node: &Node,

@@ -1,6 +1,7 @@
-//! Compares the keys of the members while some run etcd, which applies the same log with other code and has
-//! no checksums. Keys that have come from a file of etcd are also compared until a majority has confirmed
-//! them, because the last etcd may have been the damaged one. A member stops if a majority has other keys.
+//! Compares the key hashes of the members while some members run etcd, which applies the same log
+//! with different code and has no checksums. Keys that were imported from an etcd file are also
+//! compared until a majority has confirmed them, because the last etcd member may have had damaged
+//! data. A member stops if its keys differ from those of a majority.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,17 +16,20 @@ use crate::peers::key_hashes::{Poll, others};
 
 /// Shortest pause between two comparisons.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
-/// A hash reads all data, in etcd too. So the pause is this many times as long as the comparison.
+/// Hashing reads all data, in etcd too, so the pause after a comparison is this many times as long
+/// as the comparison.
 const PAUSE_PART: u32 = 20;
-/// Longest such pause. An etcd that hangs must not end the comparisons with the others.
+/// The longest pause between two comparisons. A hanging etcd member must not stop the comparisons
+/// with the other members.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
-/// etcd applies no write while it hashes. So it gets a second of rest for each so many bytes of data, up to
-/// the longest pause.
+/// etcd applies no writes while it hashes. After a hash, an etcd member therefore gets a cooldown
+/// of one second for each `COOLDOWN_BYTES` of data, up to [`PAUSE_MAX`].
 const REST_BYTES: i64 = 1 << 20;
-/// Time between two looks at which etcds are connected. It is shorter than the restart of one that rests.
+/// The time between two checks of which etcd members are connected. It is shorter than a restart of
+/// etcd, so that a restart during a cooldown is noticed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// This member has other keys than a majority of the voters.
+/// This member's keys differ from those of a majority of the voters.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "at revision {revision}, the keys of this member differ from those of {members}, which are a majority \
@@ -38,37 +42,40 @@ pub struct DiffersFromEtcd {
     own: u64,
 }
 
-/// What is known against the keys of a member.
+/// The reason to doubt the keys of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Doubt {
-    /// A majority of the voters has other keys.
+    /// The member's keys differ from those of a majority of the voters.
     Wrong,
-    /// Some member has other keys, and no majority says who is right.
+    /// The member's keys differ from those of another member, and neither side has a majority.
     Undecided,
 }
 
-/// The results of the comparisons so far. A member that does not answer keeps its result.
+/// The results of the comparisons so far. The last result of a member is kept while that member
+/// does not reply.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Results {
-    /// Of the last comparison with another member; 0 = there was none.
+    /// The revision of the last comparison with another member, or 0 if there was none.
     pub(crate) revision: i64,
     pub(crate) doubts: BTreeMap<u64, Doubt>,
-    /// For each etcd that has answered in a comparison with a majority, and has been connected since: the
-    /// end of its rest.
+    /// The end of the cooldown of each etcd member that has replied in a conclusive comparison and
+    /// has stayed connected since.
     rests: BTreeMap<u64, Instant>,
 }
 
 impl Results {
-    /// Whether some etcd is connected, and each connected one rests.
+    /// Whether at least one etcd member is connected, and all connected etcd members are in their
+    /// cooldown.
     fn all_rest(&self, app: &App, members: &[u64]) -> bool {
         let rests = |id| self.rests.get(id).is_some_and(|end| Instant::now() < *end);
         let mut etcds = members.iter().filter(|id| app.node.runs_etcd(**id)).peekable();
         etcds.peek().is_some() && etcds.all(rests)
     }
 
-    /// The members that are asked in any case, and then the Kelsons and the etcds that are asked only if
-    /// needed. A hash pauses the writes of an etcd. So after its first answer only the Kelson member
-    /// with the lowest id asks it, and only while it does not lead.
+    /// Divides `members` into three groups: the members that are always asked for a hash, then the
+    /// Kelson members and the etcd members that are asked only if needed. Hashing pauses the writes
+    /// of an etcd member. After its first reply, an etcd member is therefore routinely asked only
+    /// by the Kelson member with the lowest id, and only while that etcd member is not the leader.
     fn rounds(&self, migration: &Migration, members: &[u64]) -> [Vec<u64>; 3] {
         let app = &migration.app;
         let node = &app.node;
@@ -90,7 +97,8 @@ impl Results {
         rounds
     }
 
-    /// Begins the rest of each etcd that has answered, now or before.
+    /// Starts the cooldown of each etcd member that has replied in this comparison or an earlier
+    /// one.
     fn begin_rests(&mut self, app: &App, tally: &Tally<u32>) {
         let seconds = (app.reader.sizes().in_use / REST_BYTES).unsigned_abs();
         let end = Instant::now() + Duration::from_secs(seconds).min(PAUSE_MAX);
@@ -114,7 +122,8 @@ impl Results {
     }
 }
 
-/// Compares whenever there is a reason, until a majority has other keys.
+/// Compares the keys whenever a comparison is needed. Returns once this member's keys differ from
+/// those of a majority.
 pub(crate) async fn until_different(migration: Arc<Migration>) -> DiffersFromEtcd {
     let Migration { app, comparisons: results, .. } = &*migration;
     let mut pause = PAUSE_MIN;
@@ -123,7 +132,8 @@ pub(crate) async fn until_different(migration: Arc<Migration>) -> DiffersFromEtc
         let due = Instant::now() + pause;
         while Instant::now() < due {
             ticker.tick_or_idle(!app.node.is_mixed()).await;
-            // An etcd that comes back can have other files.
+            // Drop the cooldown of a disconnected etcd member, because it may restart with
+            // different files.
             results.lock().rests.retain(|id, _| app.node.runs_etcd(*id));
         }
         let begun = Instant::now();
@@ -134,7 +144,8 @@ pub(crate) async fn until_different(migration: Arc<Migration>) -> DiffersFromEtc
     }
 }
 
-/// Compares once, if there is a reason.
+/// Compares the keys once, if a member runs etcd, a member's keys are in doubt, or imported keys
+/// are unconfirmed.
 pub(crate) async fn compare(migration: &Migration) -> Result<(), DiffersFromEtcd> {
     let Migration { app, comparisons: results, .. } = migration;
     let own = app.node.status().member_id;
@@ -142,7 +153,7 @@ pub(crate) async fn compare(migration: &Migration) -> Result<(), DiffersFromEtcd
     let before = {
         let doubts = &mut results.lock().doubts;
         doubts.retain(|id, _| *id == own || members.contains(id));
-        // A dispute ends when the other side has left the cluster.
+        // A disagreement ends when all other members have left the cluster.
         if members.is_empty() {
             doubts.clear();
         }
@@ -159,7 +170,8 @@ pub(crate) async fn compare(migration: &Migration) -> Result<(), DiffersFromEtcd
         return Ok(());
     }
     let Some(mut poll) = Poll::begin(app).await else { return Ok(()) };
-    // Each answer costs its member a hash, so the rest is asked only if it is needed for a majority.
+    // Each reply costs a member a hash of all its data, so the remaining members are asked only if
+    // they are needed for a majority.
     let is_outvoted = |tally: &Tally<u32>| tally.wrong().contains(&own);
     let [watched, kelsons, etcds] = results.lock().rounds(migration, &members);
     let is_routine = !is_new && watched.is_empty();
@@ -219,7 +231,7 @@ pub(crate) async fn compare(migration: &Migration) -> Result<(), DiffersFromEtcd
     Ok(())
 }
 
-/// Such as `etcd on 8e9e (m1), Kelson on 91bc (m2)`.
+/// Formats a list of members, for example `etcd on 8e9e (m1), Kelson on 91bc (m2)`.
 fn named(app: &App, ids: &[u64]) -> String {
     let mut rows = app.reader.members();
     rows.retain(|row| ids.contains(&row.id));
@@ -235,7 +247,7 @@ fn named(app: &App, ids: &[u64]) -> String {
     each.collect::<Vec<_>>().join(", ")
 }
 
-/// Whether the keys come from a file, and no majority has confirmed them yet.
+/// Whether the keys were imported from a file, and no majority has confirmed them yet.
 pub(crate) async fn is_unconfirmed(app: &App) -> bool {
     let since = app.reader.chain_since() as i64;
     if since == 0 {

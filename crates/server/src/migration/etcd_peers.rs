@@ -1,5 +1,5 @@
-//! The paths of the peer port that members of etcd call: Raft, leases, hashes and the promotion of a
-//! learner. Status codes and texts are those that etcd looks for.
+//! The paths of the peer port that members of etcd call: Raft, leases, hashes and the promotion of
+//! a learner. Status codes and texts are those that etcd expects.
 
 use std::sync::Arc;
 
@@ -20,13 +20,14 @@ use crate::lease::Lessor;
 use crate::net::listen::HttpResponse;
 use crate::net::plain_http::{error, method_not_allowed, with_type};
 
-/// Largest body of a request outside of Raft. They have one or two numbers.
+/// The maximum body size of a request other than a Raft message. These requests contain only one or
+/// two numbers.
 const REQUEST_BYTES_MAX: usize = 4096;
 
-/// The path of a promotion, before the id of the learner.
+/// The path prefix of a promotion request. The id of the learner follows it.
 const PROMOTE: &str = "/members/promote/";
 
-/// etcd's question about the time of a lease.
+/// etcd's peer request for the remaining time of a lease.
 #[derive(Clone, PartialEq, kelson_api::Message)]
 struct LeaseQuestion {
     #[prost(message, required, tag = "1")]
@@ -71,11 +72,11 @@ pub(crate) fn member_list(app: &App) -> HttpResponse {
     with_type("application/json", format!("{text}\n"))
 }
 
-/// Answers the members that run etcd.
+/// Serves the peer HTTP requests of members that run etcd.
 pub(crate) struct EtcdPaths {
     app: App,
     lessor: Arc<Lessor>,
-    /// A hash reads all data, so there is one at a time.
+    /// Limits hashing to one request at a time, because a hash reads all data.
     hashing: Arc<Semaphore>,
 }
 
@@ -94,7 +95,7 @@ impl EtcdPaths {
         Self { app, lessor, hashing: Arc::new(Semaphore::new(1)) }
     }
 
-    /// Whether a path is one of these.
+    /// Whether `path` is one of the peer paths that etcd members call.
     pub(crate) fn serves(path: &str) -> bool {
         let others = ["/leases", "/leases/internal", "/members/hashkv", "/downgrade/enabled"];
         is_raft(path) || others.contains(&path) || path.starts_with(PROMOTE)
@@ -144,7 +145,7 @@ impl EtcdPaths {
         if response.ttl < 0 {
             return Err(lease_not_found());
         }
-        // etcd fills it in, and does not check that there is one.
+        // The calling etcd fills in the header's fields without checking that a header is present.
         response.header = Some(Default::default());
         Ok(protobuf(&LeaseAnswer { response }))
     }
@@ -166,7 +167,8 @@ impl EtcdPaths {
         Ok(with_type("application/json", answer.to_string()))
     }
 
-    /// The etcd that asks has checked the permission of its client.
+    /// Promotes a learner. The etcd member that forwards the request has already checked its
+    /// client's permission.
     async fn promote(&self, id: &str) -> Result<HttpResponse, Refusal> {
         let change = MemberChange::Promote(id.parse().map_err(invalid)?);
         let error = match self.app.node.change_members(change).await {

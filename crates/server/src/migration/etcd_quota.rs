@@ -1,4 +1,4 @@
-//! The quota that etcd needs when it takes the place of a running member.
+//! Computes the quota that etcd needs when it replaces a running Kelson member.
 
 use kelson_api::peer::ReportRequest;
 use kelson_api::peer::side_client::SideClient;
@@ -9,10 +9,11 @@ use tonic::Status;
 use crate::app::App;
 use kelson_report::model::State;
 
-/// Measures the database that etcd would get from this member. The others have the same data.
+/// Measures the database that etcd would get from this member, and checks its size against `rule`.
+/// The result holds for `member` too, because all members have the same data.
 ///
 /// # Errors
-/// The rule refuses its size, or this member is stopping.
+/// The rule refuses the size, or this member is shutting down.
 pub(super) async fn check(app: &App, member: u64, rule: QuotaRule) -> Result<QuotaNeed, Status> {
     let members_flag = flag_of(app, member).await;
     let reader = app.reader.clone();
@@ -22,7 +23,7 @@ pub(super) async fn check(app: &App, member: u64, rule: QuotaRule) -> Result<Quo
     rule.check(members_flag, bytes).map_err(|over| Status::failed_precondition(over.to_string()))
 }
 
-/// The `--quota-backend-bytes` of a member, if it tells.
+/// Returns the `--quota-backend-bytes` of a member, or `None` if the member does not report it.
 async fn flag_of(app: &App, member: u64) -> Option<i64> {
     if member == app.node.status().member_id {
         let reader = app.reader.clone();
@@ -35,7 +36,7 @@ async fn flag_of(app: &App, member: u64) -> Option<i64> {
     state.quota_flag
 }
 
-/// Keeps the quota for `kelson export`, which does not see the flags.
+/// Stores the quota for `kelson export`, which has no access to the server's flags.
 pub(crate) async fn note_quota(app: &App, config: &Config) {
     let reader = app.reader.clone();
     let flag = config.quota_flag();

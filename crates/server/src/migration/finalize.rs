@@ -10,9 +10,10 @@ use tonic::{Request, Response, Status};
 use crate::app::App;
 use crate::services::admission::Admission;
 
-/// Longest wait for the members that answer to end their windows.
+/// The longest wait for the reachable members to end their rollback windows.
 const END_TIMEOUT: Duration = Duration::from_secs(3);
-/// Each first reads its state, at about this speed. The client waits only so much longer for that.
+/// Each member reads its state before it ends its window, at about this speed. The wait is extended
+/// for that read, by at most `READ_TIMEOUT`.
 const READ_BYTES_PER_SECOND: u64 = 100 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(9);
 const POLL: Duration = Duration::from_millis(50);

@@ -18,7 +18,7 @@ use crate::services::admission::Admission;
 
 /// The releases of etcd that can share a cluster with Kelson.
 const RELEASES: [&str; 3] = ["3.5", "3.6", "3.7"];
-/// Pause between two looks at what a member has saved.
+/// The pause between two checks of a member's durable commit index.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) struct MigrationService(App);
@@ -78,12 +78,14 @@ impl Migration for MigrationService {
     }
 }
 
-/// Whether the cluster must be given this version. If it has none, the leader is about to set Kelson's.
+/// Whether the cluster version must be set to `etcd_version`. This includes a cluster without a
+/// version, because the leader would soon set Kelson's version.
 fn needs_version(cluster: Option<&str>, etcd_version: &str) -> bool {
     cluster.is_none_or(|cluster| Version::parse(etcd_version) < Version::parse(cluster))
 }
 
-/// Makes all members expect an etcd of this version.
+/// Announces to all members that the `chosen` member will run etcd, and lowers the cluster version
+/// to `etcd_version` if necessary.
 async fn announce(
     app: &App,
     members: &[Member],
@@ -97,16 +99,19 @@ async fn announce(
     let is_lower = || needs_version(app.reader.cluster_version().as_deref(), etcd_version);
     publish().await?;
     loop {
-        // Second, because a leader raises the version as long as it expects no etcd.
+        // The version is lowered after the announcement, because a leader that expects no etcd
+        // member raises the version again.
         if is_lower() {
             let set = ClusterVersionSet { version: format!("{etcd_version}.0") };
             app.node.propose(Op::ClusterVersionSet(set)).await?.result?;
         }
-        // Writes beside the announcement have no form for etcd yet. This entry comes after them.
+        // Writes that are concurrent with the announcement are not yet in a format that etcd can
+        // apply. This second announcement follows them in the log.
         let announced = app.reader.applied().index + 1;
         publish().await?;
         wait_until_saved(app, members, chosen.id, announced).await?;
-        // The leader may have raised the version before it applied all this. That entry comes first.
+        // The leader may have raised the version again before it applied the entries above. That
+        // entry would precede this third announcement, so the check below sees it.
         publish().await?;
         if !is_lower() {
             return Ok(());
@@ -114,8 +119,9 @@ async fn announce(
     }
 }
 
-/// Waits until all members know also after a kill that the log is committed up to `index`. One that
-/// has forgotten the announcement ignores the etcd, without which it may find no leader.
+/// Waits until every member has durably recorded that the log is committed up to `index`. A member
+/// that lost the announcement in a crash would ignore the etcd member, and might find no leader
+/// without it.
 async fn wait_until_saved(
     app: &App,
     members: &[Member],
@@ -145,7 +151,7 @@ async fn wait_until_saved(
     Ok(())
 }
 
-/// `None` if the member runs etcd.
+/// Returns the commit index that a member has made durable, or `None` if the member runs etcd.
 async fn durable_index(app: &App, member: u64) -> Result<Option<u64>, Status> {
     if member == app.node.status().member_id {
         return Ok(Some(app.node.durable_commit()));
@@ -163,7 +169,7 @@ async fn durable_index(app: &App, member: u64) -> Result<Option<u64>, Status> {
     }
 }
 
-/// All members except the chosen one have to run, and to be able to talk to etcd.
+/// Checks that all members except the chosen member are running and support etcd's peer protocol.
 async fn check_members(
     app: &App,
     members: &[Member],
@@ -185,13 +191,15 @@ async fn check_members(
         match tokio::time::timeout(app.limits.election_timeout, client.version(VersionRequest {}))
             .await
         {
-            // It would take the announcement back when it publishes itself.
+            // A starting member would undo the announcement when it publishes itself.
             Ok(Ok(answer)) if member.id == chosen && answer.metadata().contains_key(STARTING) => {
                 return refuse("is still starting: wait until it is healthy");
             }
             Ok(Ok(answer)) if answer.get_ref().speaks_etcd => {}
             Ok(Ok(_)) => return refuse("runs a Kelson that cannot talk to etcd: upgrade it first"),
-            // It may be an etcd of the present version, which would not start with a lower one.
+            // The chosen member may be down, unless the version is being lowered and that member
+            // may be an etcd of the current version, which would not start with a lower cluster
+            // version.
             _ if member.id == chosen && !(is_lower && app.node.may_run_etcd(chosen)) => {}
             _ => return refuse("does not answer: start it, or remove it"),
         }

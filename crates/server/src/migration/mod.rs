@@ -1,8 +1,9 @@
 //! The migration from etcd and the rollback to it, as far as they concern a running member.
 //!
-//! - `binaries` tracks which members run etcd, and `rollback` ends the rollback window when it expires.
-//! - `finalize` and `hand_back` serve the commands of these names, and `etcd_quota` checks that the data fit
-//!   etcd's quota.
+//! - `binaries` tracks which members run etcd, and `rollback` ends the rollback window when it
+//!   expires.
+//! - `finalize` and `hand_back` serve the commands of these names, and `etcd_quota` checks that the
+//!   data fit etcd's quota.
 //! - `etcd_peers` serves the HTTP paths that etcd members call.
 //! - `etcd_hashes` compares the keys with those of etcd members.
 //! - `proxies` detects peer URLs that do not support HTTP/2.
@@ -32,18 +33,19 @@ use crate::app::App;
 use crate::events::tell;
 use binaries::{Binaries, Binary, WindowDeadline};
 
-/// What this member knows about the etcd members and the rollback windows of its cluster.
+/// This member's view of the etcd members and the rollback windows in its cluster.
 pub(crate) struct Migration {
     pub(crate) app: App,
     binaries: Binaries,
-    /// The peer URLs that pass no HTTP/2, each with a text that says so.
+    /// The peer URLs behind a proxy that does not forward HTTP/2, each with a description for
+    /// reports.
     pub(crate) http1_proxies: Mutex<BTreeMap<String, String>>,
-    /// What the comparisons of the keys have found.
+    /// The results of the key comparisons with other members.
     pub(crate) comparisons: Mutex<etcd_hashes::Results>,
 }
 
 impl Migration {
-    /// `window_length` is `--rollback-window`.
+    /// Creates the state. `window_length` is the value of `--rollback-window`.
     pub(crate) fn new(app: &App, window_length: Duration) -> Arc<Self> {
         Arc::new(Self {
             app: app.clone(),
@@ -53,7 +55,8 @@ impl Migration {
         })
     }
 
-    /// Whether the log says that a member runs Kelson or, within a rollback window, its last answer does.
+    /// Whether a member runs Kelson, according to the Raft log or, within a rollback window,
+    /// according to the member's last probe reply.
     pub(crate) fn runs_kelson(&self, member: u64) -> bool {
         let node = &self.app.node;
         let is_own = member == node.status().member_id;
@@ -62,7 +65,7 @@ impl Migration {
         is_in_window || !node.may_run_etcd(member)
     }
 
-    /// Whether a member has had a rollback window since this one started.
+    /// Whether a member has had a rollback window since this member started.
     pub(crate) fn had_window(&self, member: u64) -> bool {
         match member == self.app.node.status().member_id {
             true => self.app.rollback.window().is_some(),
@@ -70,7 +73,7 @@ impl Migration {
         }
     }
 
-    /// When this member's rollback window ends. `None` unless it is open.
+    /// When this member's rollback window ends. Returns `None` unless the window is open.
     fn deadline(&self) -> Option<WindowDeadline> {
         self.binaries.deadline(&self.app.node, &self.app.rollback, &self.app.reader)
     }
@@ -80,8 +83,8 @@ impl Migration {
         Binaries::tell(&self.app.rollback, headers);
     }
 
-    /// Reads a member's probe reply. Within a rollback window, only these replies show that a member has
-    /// changed its binary.
+    /// Reads a member's probe reply. Within a rollback window, only these replies show that a
+    /// member has changed its binary.
     pub(crate) fn observe_reply(&self, member: u64, answer: &Response<VersionReply>) {
         let (binary, code, change) = match answer.get_ref().kelson_version.is_empty() {
             true => (Binary::Etcd, "hand-back", "runs etcd again"),

@@ -1,5 +1,6 @@
-//! Finds peer URLs that pass no HTTP/2, this member's own included. Beside etcd members such a proxy does no harm
-//! yet, so the first migrated member has to tell of it, while etcd still has the quorum.
+//! Detects peer URLs behind a proxy that does not forward HTTP/2, including this member's own URL.
+//! etcd members work through such a proxy, but Kelson members do not. The first migrated member
+//! therefore has to report it while the etcd members still form a quorum.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,10 +12,10 @@ use kelson_raft::{Http2Answer, probe_http2};
 use super::Migration;
 use crate::peers::probes::Probes;
 
-/// Time between two tries of a URL that is not known to pass.
+/// The time between two probes of a URL that is not known to support HTTP/2.
 const ROUND: Duration = Duration::from_secs(3);
 
-/// Runs until the future is dropped.
+/// Probes the peer URLs until the future is dropped.
 pub(crate) async fn run(migration: Arc<Migration>, connections: Arc<Probes>) {
     let app = &migration.app;
     let (_, own) = app.node.ids();
@@ -23,7 +24,7 @@ pub(crate) async fn run(migration: Arc<Migration>, connections: Arc<Probes>) {
     loop {
         ticker.tick().await;
         let mut urls = app.node.peer_urls();
-        // Nobody calls a member that is alone.
+        // The peer URL of a single member is never used, so it is not probed.
         if urls.iter().all(|(id, _)| *id == own) {
             urls.clear();
         }
@@ -39,7 +40,8 @@ pub(crate) async fn run(migration: Arc<Migration>, connections: Arc<Probes>) {
                 Ok((Http2Answer::Refused, _)) if id == own => {
                     note_proxy(&migration, id, url, "it refuses HTTP/2".to_owned());
                 }
-                // So does a proxy for TCP that takes its member for down.
+                // A closed connection proves nothing here: a TCP proxy also closes it while it
+                // considers its member down.
                 Ok((Http2Answer::Closed, _)) if !app.node.runs_etcd(id) => {}
                 Ok(_) => {
                     migration.http1_proxies.lock().remove(&url);
@@ -57,7 +59,8 @@ fn note_proxy(migration: &Migration, member: u64, url: String, how: String) {
         let words = "a peer URL leads through a proxy that passes no HTTP/2, which members of Kelson need between \
                      them: let the proxy pass TCP or speak HTTP/2 to its member, and migrate no other member until then";
         let detail = format!("A proxy passes no HTTP/2 at {text}");
-        // As `error`, it stands beside those of the failed calls, which name only the symptom.
+        // The text is also logged in the field `error`, so that it appears beside the errors of the
+        // failed RPCs, which name only the symptom.
         tracing::warn!(
             event = "http1-proxy",
             "member-id" = format!("{member:x}"),

@@ -1,4 +1,5 @@
-//! Proposes the end of the rollback window when its time is over, and describes the window in reports.
+//! Proposes the end of the rollback window when its time is over, and describes the window in
+//! reports.
 
 use std::time::Duration;
 
