@@ -1,7 +1,8 @@
 //! Checks that all members have the same data, and raises the CORRUPT alarm for a member that
-//! differs from a majority. Every member chains a hash over the entries that it applies. The leader compares
-//! these chains all the time, because that is cheap; as etcd's flags say, members also compare hashes of
-//! the whole key space, which reveal later damage to the stored data. Nothing is repaired here.
+//! differs from a majority. Every member chains a hash over the entries that it applies. The leader
+//! compares these chains all the time, because that is cheap; if etcd's flags enable it, members
+//! also compare hashes of the whole key space, which reveal later damage to the stored data.
+//! Nothing is repaired here.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,10 +22,12 @@ use crate::app::App;
 /// Time between two comparisons of the hash chains.
 const CHAIN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Longest wait until this member has applied what another one has applied.
+/// The longest wait for this member to apply the log up to the index that another member has
+/// applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// At the start, another member may need this many times as long for its hash as this one.
+/// In the check at startup, another member may take this many times as long as this member to
+/// compute its hash.
 const SLOWER_MAX: u32 = 4;
 
 /// This member's data differs from that of a majority, so it must not serve clients.
@@ -49,7 +52,8 @@ pub(crate) async fn compare_chains(app: App) {
                 None => {}
             }
         }
-        // Only hashes at one index show whether those that differ agree with each other.
+        // Whether the differing members agree with each other can be seen only from their hashes at
+        // the same index.
         let mut index = 0;
         for member in differing {
             if let Some(theirs) = chain_of(&app, member, index).await {
@@ -61,7 +65,8 @@ pub(crate) async fn compare_chains(app: App) {
     }
 }
 
-/// A member's hash chain at an index; 0 = the newest. `None` if it cannot be compared with this member's.
+/// Returns a member's chain hash at `index`, where 0 means its newest index. Returns `None` if the
+/// hash cannot be compared with this member's.
 async fn chain_of(app: &App, member: u64, index: u64) -> Option<ChainReply> {
     let mut client = SideClient::new(app.node.peer_channel(member));
     let asked = client.chain(ChainRequest { index });
@@ -80,7 +85,8 @@ async fn compare_chain(app: &App, member: u64) -> Option<Comparison> {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // `None` means that the member is too far behind: this one does not keep hashes for that long.
+    // `None` means that the other member is so far behind that this member no longer has the hash
+    // for its index.
     let ours = app.reader.chain_at(theirs.index)?;
     if ours == theirs.hash {
         return Some(Comparison::Same);
@@ -106,8 +112,8 @@ pub(crate) async fn compare_hashes(app: App, every: Duration) {
 }
 
 /// Compares the hashes of all members' key spaces once after each compaction. A member that does
-/// not answer has to wait for the next one: to hash all key spaces again and again until it is back
-/// would cost the others too much.
+/// not reply is not checked until the next compaction, because rehashing all key spaces until it
+/// returns would cost the other members too much.
 pub(crate) async fn compare_after_compactions(app: App, every: Duration) {
     let mut tick = ticker(every);
     let mut checked = app.reader.compacted();
@@ -120,7 +126,8 @@ pub(crate) async fn compare_after_compactions(app: App, every: Duration) {
     }
 }
 
-/// Compares the hashes of the key spaces while this member leads. Returns whether it could.
+/// Compares the hashes of the key spaces if this member is the leader. Returns false if the
+/// comparison has to be retried.
 async fn compare_once(app: &App) -> bool {
     if !app.node.status().is_leader {
         return false;
@@ -134,7 +141,7 @@ async fn compare_once(app: &App) -> bool {
         return true;
     }
     let mut answers = BTreeMap::new();
-    // `etcd_hashes` compares with etcd.
+    // The comparison with etcd members is done by `etcd_hashes`.
     for member in members.into_iter().filter(|member| !app.node.runs_etcd(*member)) {
         if let Some(answer) = peer_hash(app, member, ours.hash_revision, false).await {
             answers.insert(member, answer.into_inner());
@@ -192,7 +199,7 @@ pub(crate) async fn check_at_start(app: &App) -> Result<(), Inconsistent> {
     let own = app.node.status().member_id;
     let revision = poll.ours.hash_revision;
     tracing::info!(revision, "starting initial corruption check");
-    // A member that hangs must not keep this one from serving.
+    // A hanging member must not keep this member from serving.
     let timeout = app.limits.request_timeout + begun.elapsed() * SLOWER_MAX;
     let asked = poll.ask(&members, |tally| tally.right().is_some());
     let _silence_is_no_verdict = tokio::time::timeout(timeout, asked).await;
@@ -248,15 +255,17 @@ impl LeaderData {
     }
 }
 
-/// A tally with the leader's answer. A member that agrees with it counts as `None`, too.
+/// Creates a tally with the leader's vote, which is `None`. Each member that agrees with the leader
+/// is added as `None` too.
 fn leaders_tally<H: Ord>(app: &App) -> Tally<Option<H>> {
     let mut tally = Tally::new(app.node.voters());
     tally.add(app.node.status().member_id, None);
     tally
 }
 
-/// The members that differ from a majority. If all voters have answered and there is none, the alarm gets
-/// the id 0, as in etcd: the operator removes the member that an alarm names.
+/// Returns the members that differ from a majority. If all voters have replied and no majority
+/// agrees, returns the id 0, as in etcd. No real member is named in that case, because operators
+/// remove the member that an alarm names.
 fn members_to_blame<H: Ord>(tally: &Tally<H>) -> Vec<u64> {
     if tally.differs() && tally.right().is_none() && tally.is_complete() {
         vec![0]

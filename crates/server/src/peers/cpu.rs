@@ -6,10 +6,12 @@ use kelson_raft::Node;
 use procfs::{CurrentSI, KernelStats};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Fewer entries in an interval are too far apart to share a round.
+/// With fewer entries per interval than this, writes are too far apart to share a replication
+/// round.
 const ENTRIES_MIN: u64 = 50;
-/// The idle share of the CPU time below which group commit begins, and above which it ends. They are apart,
-/// because group commit itself saves CPU time. Unit: percent.
+/// Group commit is enabled when the idle share of the CPU time falls below `BEGIN`, and disabled
+/// when it rises above `END`. The thresholds differ because group commit itself saves CPU time.
+/// Unit: percent.
 const BEGIN: u64 = 15;
 const END: u64 = 35;
 

@@ -15,7 +15,8 @@ use tonic::{Request, Response};
 use super::revisions::has_same_revision;
 use crate::app::App;
 
-/// Header of a request for the hash that an etcd would have, and of the answer if it has that hash.
+/// A request header that asks for the hash as etcd would compute it. The reply has the same header
+/// if it contains that hash.
 pub(crate) const AS_ETCD: &str = "kelson-hash-as-etcd";
 
 /// Longest wait for another member to hash its key space.
@@ -25,7 +26,7 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(300);
 const HASH_ATTEMPTS: usize = 3;
 const HASH_PAUSE: Duration = Duration::from_millis(500);
 
-/// One comparison, beginning with this member's own hash.
+/// One comparison of the members' key hashes. It starts with this member's own hash.
 pub(crate) struct Poll<'a> {
     app: &'a App,
     as_etcd: bool,
@@ -34,11 +35,13 @@ pub(crate) struct Poll<'a> {
 }
 
 impl<'a> Poll<'a> {
-    /// Hashes the newest revision. `None` if that cannot be compared.
+    /// Starts a comparison by hashing this member's newest revision. Returns `None` if that hash
+    /// cannot be compared.
     pub(crate) async fn begin(app: &'a App) -> Option<Self> {
         let as_etcd = others(app).into_iter().any(|member| app.node.may_run_etcd(member));
         let ours = own_hash(app, 0, as_etcd).await?;
-        // For the compacted revision itself, etcd has a hash of another kind.
+        // etcd computes the hash of the compacted revision itself differently, so the hashes would
+        // not match.
         if as_etcd && ours.hash_revision <= ours.compact_revision {
             return None;
         }
@@ -47,7 +50,8 @@ impl<'a> Poll<'a> {
         Some(Self { app, as_etcd, ours, tally })
     }
 
-    /// Asks these members at once, and counts their answers until that `is_enough`.
+    /// Asks `members` for their hashes concurrently, and adds the replies to the tally until
+    /// `is_enough` returns true.
     pub(crate) async fn ask(&mut self, members: &[u64], is_enough: impl Fn(&Tally<u32>) -> bool) {
         let Self { app, as_etcd, ours, .. } = *self;
         let ask =
@@ -62,9 +66,10 @@ impl<'a> Poll<'a> {
         }
     }
 
-    /// Whether a difference between the hashes is one between the keys.
+    /// Whether a difference between the hashes proves that the keys differ.
     pub(crate) async fn is_proof(&self) -> bool {
-        // A snapshot may have brought another state during the comparison.
+        // Hash again, because a snapshot may have replaced this member's state during the
+        // comparison.
         covers_only_keys(self.app, &self.ours).await
             && own_hash(self.app, self.ours.hash_revision, self.as_etcd).await == Some(self.ours)
     }
@@ -82,7 +87,8 @@ async fn comparable(app: &App, member: u64, ours: HashKv, as_etcd: bool) -> Opti
         peer_hash(app, member, ours.hash_revision, as_etcd).await.map(Response::into_inner);
     match answer.filter(|theirs| theirs.compact_revision == ours.compact_revision) {
         Some(theirs) => Some(theirs.hash),
-        // An etcd with other revisions never has a hash to compare, and does not check them itself.
+        // An etcd member whose revisions have diverged never returns a comparable hash, and does
+        // not detect the divergence itself. It is counted as a different hash.
         None if app.node.runs_etcd(member) => {
             (has_same_revision(app, member).await == Some(false)).then_some(!ours.hash)
         }
@@ -140,7 +146,8 @@ pub(crate) async fn peer_hash(
     None
 }
 
-/// If no key exists, a hash also covers the compacted rows that its member has not removed yet.
+/// Whether a hash depends only on the keys. If no key exists, the hash also covers compacted rows
+/// that the member has not removed yet.
 pub(crate) async fn covers_only_keys(app: &App, hashed: &HashKv) -> bool {
     if hashed.compact_revision <= 0 {
         return true;

@@ -1,5 +1,6 @@
-//! Whether the leader is much slower than the others. Each follower estimates that by the round trips
-//! of its probes, and says so in them. A member that should not lead says that in its answers.
+//! Detects a leader that is much slower than the other members. Each follower estimates the
+//! leader's speed from the round trips of its probes, and reports a slow leader in a probe header.
+//! A member that should not become the leader reports that in its probe replies.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -7,14 +8,16 @@ use std::time::{Duration, Instant};
 use kelson_raft::{Node, Opinions};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-/// Metadata of a probe to the leader.
+/// The header with which a follower's probe reports that the leader is slow.
 pub(crate) const SLOW_LEADER: &str = "kelson-slow-leader";
-/// Metadata of an answer. Earlier versions neither send nor read the value `STALLED`.
+/// The header of a probe reply from a member that should not lead. Earlier versions neither send
+/// nor read the value `STALLED`.
 const AVOIDS_LEADERSHIP: &str = "kelson-avoids-leadership";
 const STALLED: &str = "stalled";
 
 const WINDOW_SECONDS: u64 = 6;
-/// In so many seconds of the window, a round trip must have been slow. One long pause is not enough.
+/// A round trip must have been slow in this many different seconds of the window, so that one long
+/// pause is not enough.
 const SLOW_SECONDS: usize = 4;
 const SLOW: Duration = Duration::from_millis(50);
 /// How many times as slow as a majority of the others the leader must be.
@@ -23,7 +26,7 @@ const COMPLAINT_LASTS: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(crate) struct LeaderQuality {
-    /// The end and the duration of the round trips in the window.
+    /// The end time and the duration of each round trip in the window, by member.
     round_trips: BTreeMap<u64, VecDeque<(Instant, Duration)>>,
     own_complaint: Option<Instant>,
     complaints: BTreeMap<u64, Instant>,
@@ -31,7 +34,7 @@ pub(crate) struct LeaderQuality {
     avoiding: BTreeMap<u64, bool>,
 }
 
-/// Says in an answer whether this member should not lead.
+/// Adds a header to a probe reply if this member should not lead.
 pub(crate) fn write_avoidance(node: &Node, answer: &mut MetadataMap) {
     if !node.failover_state().disk_stall.is_zero() {
         answer.insert(AVOIDS_LEADERSHIP, MetadataValue::from_static(STALLED));
@@ -58,13 +61,14 @@ impl LeaderQuality {
         Some(samples.iter().map(|(_, time)| *time).sum::<Duration>() / samples.len() as u32)
     }
 
-    /// Whether to tell the leader that it is slow.
+    /// Whether this member should report to `leader` that it is slow.
     pub(crate) fn complains(&mut self, leader: u64, voters: &[u64], now: Instant) -> bool {
         let mut others = Vec::from_iter(
             voters.iter().filter(|id| **id != leader).filter_map(|id| self.mean(*id)),
         );
         others.sort_unstable();
-        // With this member, they are a majority.
+        // `usual` is the mean round trip of the slowest member in the fastest group that forms a
+        // majority together with this member.
         let Some(usual) = others.get((voters.len() / 2).saturating_sub(1)) else { return false };
         let slow =
             self.round_trips.get(&leader).into_iter().flatten().filter(|(_, time)| *time > SLOW);

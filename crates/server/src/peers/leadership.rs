@@ -1,4 +1,5 @@
-//! Passes what the probes have found to the raft crate, which decides whether the leader hands over.
+//! Passes the results of the probes to the raft crate, which decides whether the leader transfers
+//! its leadership.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,8 +1,9 @@
-//! Asks every other member for its version: once a second, or, if it does not answer, ten times a
-//! second and whenever it calls. The answers show since when a member has been connected, its
-//! round-trip time and its version; the calls of other members show which of them can reach this
-//! one. Member changes, metrics, the cluster version and `leadership` use the results. A removed
-//! member is told so once. To a member that answers, all connections are kept open.
+//! Probes every other member with a version request once a second. A member that does not reply is
+//! probed ten times a second, and whenever it sends a probe itself. The replies show since when a
+//! member has been connected, its round-trip time and its version. The incoming probes show which
+//! members can reach this member. Membership changes, metrics, the cluster version and `leadership`
+//! use the results. A removed member is notified of its removal once. All connections to a member
+//! that replies are kept open.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,9 +31,10 @@ use crate::events::{tell, tell_trouble};
 /// dials a peer.
 pub(crate) const RETRY: Duration = Duration::from_millis(100);
 
-/// A member that answers is asked once a second.
+/// The time between two probes of a member that replies.
 const ROUND: Duration = Duration::from_secs(1);
-/// The leader is asked more often, to estimate its latency, unless the cluster is idle and the leader quick.
+/// The leader is probed at this shorter interval to estimate its latency, unless the cluster is
+/// idle and the leader is fast.
 const LEADER_ROUND: Duration = Duration::from_millis(200);
 
 /// Longest wait for an answer. Source: etcd's read timeout of peer connections.
@@ -74,7 +76,7 @@ pub(crate) async fn run(app: App, probes: Arc<Probes>, on_reply: ReplyObserver) 
     // Each member gets at most one request at a time, so a silent member does not delay the
     // requests to others.
     let mut asking = JoinSet::new();
-    // The members that have not answered yet, each with the task that asks it.
+    // The members with a probe in flight, each with the id of the task that sends the probe.
     let mut tasks: BTreeMap<u64, Id> = BTreeMap::new();
     let mut holding: BTreeMap<u64, AbortHandle> = BTreeMap::new();
     let mut holders = JoinSet::new();
@@ -131,18 +133,19 @@ pub(crate) async fn run(app: App, probes: Arc<Probes>, on_reply: ReplyObserver) 
     }
 }
 
-/// Tells a removed member that it was removed, because no leader calls it any more. Returns its id.
+/// Notifies a removed member of its removal, because no leader contacts it any more. Returns the
+/// member's id.
 async fn notify_removed(app: App, member: u64) -> u64 {
     if app.reader.removed_members().contains(&member) {
         let mut client = SideClient::new(app.node.peer_channel(member));
         let told = client.version(Node::removal_notice(VersionRequest {}));
-        // A member that misses this learns it when its own requests are refused.
+        // A member that misses this notice detects its removal when its own requests are refused.
         let _answer = tokio::time::timeout(ANSWER_TIME, told).await;
     }
     member
 }
 
-/// Asks one member for its version. Returns its id.
+/// Sends one probe to a member, and records the result. Returns the member's id.
 async fn ask(app: App, probes: Arc<Probes>, on_reply: ReplyObserver, member: u64) -> u64 {
     let started = Instant::now();
     let mut client = SideClient::new(app.node.peer_channel(member));
@@ -171,7 +174,8 @@ async fn ask(app: App, probes: Arc<Probes>, on_reply: ReplyObserver, member: u64
                 tell("answer", Some(member), "remote peer answers again", &detail);
             }
             probes.record_answer(member, answer.etcd_version, Instant::now());
-            // etcd makes no such calls. Its messages come over the connections of this member.
+            // An etcd member sends no probes, and its messages arrive over connections that this
+            // member has opened. Its reply therefore counts as a call.
             if answer.kelson_version.is_empty() {
                 probes.record_call(member, Instant::now());
             }
@@ -183,8 +187,9 @@ async fn ask(app: App, probes: Arc<Probes>, on_reply: ReplyObserver, member: u64
             if let Ok(Err(refusal)) = &answer {
                 app.node.check_refusal(member, refusal);
                 let reason = shortened(refusal.message().as_bytes());
-                // A new member applies the past of its cluster, in which another one may have its address.
-                // It may have caught up while it waited for the answer.
+                // A new member replays the cluster's history, in which another member may have had
+                // its address, so a refusal counts only if both members are listed. The list is
+                // read after the reply, because this member may have caught up meanwhile.
                 let rows = app.reader.members();
                 let is_listed = |id| rows.iter().any(|row| row.id == id);
                 if refusal.code() == Code::FailedPrecondition
@@ -209,14 +214,15 @@ async fn ask(app: App, probes: Arc<Probes>, on_reply: ReplyObserver, member: u64
     member
 }
 
-/// Repeats that this member runs Kelson, and says it for those that cannot because they are down. A member
-/// whose state has come from an etcd knows neither, and would let itself be exported into a cluster that
-/// expects no etcd.
+/// Publishes again that this member runs Kelson, and does the same for Kelson members that are
+/// down. A member whose state was received from an etcd member has neither fact, and would allow an
+/// export into a cluster that expects no etcd member.
 async fn publish_again(app: &App, probes: &Probes) {
     let own = app.node.status().member_id;
     for id in app.reader.members().iter().map(|row| row.id) {
         let is_due = id == own || probes.active_since(id).is_none() && !app.node.runs_etcd(id);
-        // After the barrier, this member knows if that one is being handed back.
+        // After the read barrier, this member's state shows whether member `id` is being handed
+        // back to etcd.
         if !is_due
             || app.reader.storage_uuid(id).is_none()
             || app.node.read_barrier().await.is_err()
@@ -227,7 +233,7 @@ async fn publish_again(app: &App, probes: &Probes) {
         if let (Some(row), Some(storage_uuid)) = (row, app.reader.storage_uuid(id)) {
             let publish =
                 MemberPublish { id, name: row.name, client_urls: row.client_ur_ls, storage_uuid };
-            // After a failure, the next answer leads here again.
+            // If the proposal fails, the next probe reply triggers it again.
             drop(app.node.propose(Op::MemberPublish(publish)).await);
         }
     }

@@ -1,6 +1,6 @@
-//! What this member knows of its connections to the others: which of them answer, since when and
-//! with which version, and which of them call. `probe` asks them and records the
-//! answers.
+//! The state of this member's connections to the other members: which members reply to probes,
+//! since when and with which version, and which members send probes. `probe` sends the probes and
+//! records the replies here.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -16,36 +16,36 @@ use super::leader_quality::LeaderQuality;
 /// connection may need several attempts.
 const UNKNOWN_TIME: Duration = Duration::from_secs(1);
 
-/// A member that runs calls more often than this.
+/// A running member sends probes at shorter intervals than this.
 const CALL_GAP: Duration = Duration::from_secs(2);
 
-/// What this member knows of its connections to the others.
+/// The state of this member's connections to the other members.
 #[derive(Default)]
 pub(crate) struct Probes {
     members: Mutex<BTreeMap<u64, PeerState>>,
-    /// Notified when a member calls that is not known to be connected.
+    /// Notified when a probe arrives from a member that is not known to be connected.
     pub(super) unexpected_call: Notify,
-    /// This member has published itself since its start. It tells that to those who ask.
+    /// Whether this member has published itself since it started. Probe replies report this.
     pub(crate) has_published: AtomicBool,
     pub(super) leader_quality: Mutex<LeaderQuality>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct PeerState {
-    /// When it was asked for the first time.
+    /// When the peer was first probed.
     first_asked: Option<Instant>,
-    /// Since when it has answered every request.
+    /// Since when the peer has replied to every probe.
     active_since: Option<Instant>,
-    /// When it last called this member.
+    /// When the last probe from the peer arrived.
     last_heard: Option<Instant>,
-    /// Since when it has kept calling without an answer from it.
+    /// Since when the peer has been sending probes without replying to this member's probes.
     only_calls_since: Option<Instant>,
-    /// From its last answer.
+    /// The version in the peer's last reply.
     version: Option<String>,
-    /// The headers of its last reply. Other features interpret them.
+    /// The headers of the peer's last reply. Other features interpret them.
     headers: MetadataMap,
     round_trip: Duration,
-    /// Why it takes no calls of this member.
+    /// The reason with which the peer refuses this member's requests.
     refusal: Option<String>,
 }
 
@@ -94,8 +94,8 @@ impl Probes {
         self.members.lock().entry(member).or_default().round_trip = time;
     }
 
-    /// Records a call from a member. It can be reached now, so it is asked at once if it was not
-    /// connected.
+    /// Records a probe from a member. The member is evidently running, so it is probed immediately
+    /// if it is not connected.
     pub(crate) fn record_call(&self, member: u64, now: Instant) {
         let is_active = {
             let mut members = self.members.lock();
@@ -110,14 +110,16 @@ impl Probes {
         }
     }
 
-    /// Whether a member answers but has not called since `since`, although it should once a second.
+    /// Whether a member replies to probes but has sent none since `since`, although it should send
+    /// one every second.
     pub(crate) fn only_answers(&self, member: u64, since: Instant) -> bool {
         let members = self.members.lock();
         let Some(peer) = members.get(&member) else { return false };
         peer.active_since.is_some() && peer.last_heard.is_none_or(|heard| heard < since)
     }
 
-    /// The members that keep calling, and neither answer nor refuse.
+    /// Returns the members that keep sending probes, but neither reply to this member's probes nor
+    /// refuse them.
     pub(crate) fn only_calling(&self, now: Instant) -> Vec<u64> {
         let only_calls = |peer: &PeerState| {
             let Some((first, last)) = peer.only_calls_since.zip(peer.last_heard) else {
@@ -129,7 +131,7 @@ impl Probes {
         members.iter().filter(|(_, peer)| only_calls(peer)).map(|(id, _)| *id).collect()
     }
 
-    /// Forgets all members except these. Returns the ones that it forgot.
+    /// Removes all members that are not in `known`, and returns the ids of the removed members.
     pub(crate) fn retain(&self, known: &[u64]) -> Vec<u64> {
         let mut members = self.members.lock();
         let gone = members.keys().copied().filter(|id| !known.contains(id)).collect();
@@ -150,19 +152,19 @@ impl Probes {
         peer.refusal = None;
     }
 
-    /// Returns whether this is news.
+    /// Records that a member refuses this member's requests. Returns whether the refusal is new.
     pub(crate) fn record_refusal(&self, member: u64, reason: &str) -> bool {
         let mut members = self.members.lock();
         members.entry(member).or_default().refusal.replace(reason.to_owned()).is_none()
     }
 
-    /// The members that take no calls of this one, each with its reason.
+    /// Returns the members that refuse this member's requests, each with its reason.
     pub(crate) fn refusals(&self) -> Vec<(u64, String)> {
         let members = self.members.lock();
         members.iter().filter_map(|(id, peer)| Some((*id, peer.refusal.clone()?))).collect()
     }
 
-    /// Returns whether the member was connected until now.
+    /// Records a failed probe. Returns whether the member was connected until now.
     pub(crate) fn record_failure(&self, member: u64) -> bool {
         let mut members = self.members.lock();
         members.entry(member).or_default().active_since.take().is_some()
@@ -190,7 +192,7 @@ mod tests {
         assert_eq!(probes.version(7), None);
     }
 
-    /// Right after this member starts, another one that has not answered yet must not count as
+    /// Right after this member starts, another member that has not answered yet must not count as
     /// down: a member change could then remove a healthy member without the quorum check.
     #[test]
     fn one_that_never_answered_is_unknown_for_a_second() {

@@ -1,4 +1,4 @@
-//! Compares the revision of this member with that of another one, whichever binary it runs.
+//! Compares the revision of this member with that of another member, whichever binary it runs.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::app::App;
 
 /// Longest wait for a hash, for which etcd reads all its keys.
 const HASH_TIMEOUT: Duration = Duration::from_secs(300);
-/// What a member that runs Kelson says about its last applied entry.
+/// Asks a Kelson member for the chain hash and the fingerprint of its last applied entry.
 pub(crate) async fn newest_state(app: &App, member: u64) -> Option<ChainReply> {
     let mut client = SideClient::new(app.node.peer_channel(member));
     let answer =
@@ -19,7 +19,8 @@ pub(crate) async fn newest_state(app: &App, member: u64) -> Option<ChainReply> {
     Some(answer.ok()?.ok()?.into_inner())
 }
 
-/// `None` if the member does not answer, or may just be behind.
+/// Whether a member has the same revision as this member at the same log entry. Returns `None` if
+/// the member does not reply, or may only be lagging.
 pub(crate) async fn has_same_revision(app: &App, member: u64) -> Option<bool> {
     if !app.node.runs_etcd(member) {
         let theirs = newest_state(app, member).await?;
@@ -30,14 +31,15 @@ pub(crate) async fn has_same_revision(app: &App, member: u64) -> Option<bool> {
             return Some(are_same(app.reader.fingerprint_at(theirs.index)?, theirs.fingerprint?));
         }
     }
-    // etcd and earlier versions tell their revision only with a hash, and without its log entry. That entry
-    // is committed, so this member has applied it after the barrier.
+    // etcd and earlier Kelson versions report their revision only in a hash response, which does
+    // not name the log entry. That entry is committed, so this member has applied it after the read
+    // barrier.
     let before = app.reader.revision();
     let mut client = SideClient::new(app.node.peer_channel(member));
     let answer = timeout(HASH_TIMEOUT, client.hash_kv(HashKvRequest { revision: 0 })).await;
     let theirs = answer.ok()?.ok()?.into_inner().header?.revision;
     app.node.read_barrier().await.ok()?;
-    // A member that has served since the restore has all that was restored.
+    // A member that has served clients since the restore has at least the restored revision.
     let least = app.reader.restored_at().filter(|_| app.reader.has_served(member)).unwrap_or(0);
     match (least..=app.reader.revision()).contains(&theirs) {
         true => (theirs >= before).then_some(true),

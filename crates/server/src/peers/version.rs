@@ -1,6 +1,6 @@
 //! Sets the cluster version: the lowest minor version among the members, which the leader writes to
-//! the log. Only `kelson hand-back` lowers it. It switches no API of this server on or off; tools and other members
-//! read it.
+//! the log. Only `kelson hand-back` lowers it. The version enables or disables no API of this
+//! server; tools and other members read it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +20,9 @@ const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 /// A version without its patch number, ordered numerically.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Version {
-    /// Major number.
+    /// The major version number.
     pub major: u64,
-    /// Minor number.
+    /// The minor version number.
     pub minor: u64,
 }
 
@@ -66,8 +66,9 @@ async fn raise(app: &App, probes: &Probes) {
         id => probes.version(id).as_deref().and_then(Version::parse),
     });
     let stored = app.reader.cluster_version().as_deref().and_then(Version::parse);
-    // The version may have been lowered for an etcd that is about to start. A restored cluster has none,
-    // and a silent member of it may be an etcd of any release.
+    // In a mixed cluster, the version may have been lowered for an etcd member that is about to
+    // start. A restored cluster has no version, and a member that has not replied may run any etcd
+    // release.
     if app.node.is_mixed() && (stored.is_some() || versions.clone().any(|known| known.is_none())) {
         return;
     }
@@ -83,7 +84,8 @@ async fn raise(app: &App, probes: &Probes) {
 }
 
 /// The lowest version of the members, if it should replace the stored one. Raising it requires the
-/// versions of all members; the first one is set as soon as a quorum is known.
+/// versions of all members; the initial version is set as soon as the versions of a quorum are
+/// known.
 fn decide(
     stored: Option<Version>,
     versions: impl Iterator<Item = Option<Version>>,
