@@ -1,6 +1,7 @@
-//! Compares the revision of a restored or migrated member with those of the others, before it serves. Each member has
-//! got its data from a file of its own, and Raft does not notice if those files differ. A hash of the keys misses
-//! that, too, because members with different revisions have no revision in common to hash.
+//! Compares the revision of a restored or migrated member with the revisions of the other members
+//! before it serves clients. Each member has imported its data from its own file, and Raft does not
+//! detect if those files differ. Comparing key hashes does not detect it either, because members
+//! with different revisions have no common revision to hash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,13 +17,14 @@ use super::RestoreState;
 use crate::app::App;
 use crate::peers::revisions::has_same_revision;
 
-/// The first pause before a member is asked again. It doubles, because etcd reads all its keys for each answer.
+/// The first pause before a member is asked again. It doubles, because etcd reads all its keys for
+/// each answer.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// After this time without a majority, the log and `kelson doctor` report the wait.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// So many voters have other data that no majority can have those of this member.
+/// So many voters have different data that no majority can agree with this member.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "after the same log entry, this member has another revision, other leases or other users than {0}. It stops, so \
@@ -33,7 +35,7 @@ pub struct OtherRevision(String);
 /// Waits until a majority of the voters has the revision of this member.
 ///
 /// # Errors
-/// There can be no such majority.
+/// So many voters disagree that such a majority is impossible.
 pub(super) async fn confirm(app: &App, state: &RestoreState) -> Result<(), OtherRevision> {
     let own = app.node.status().member_id;
     let begun = Instant::now();

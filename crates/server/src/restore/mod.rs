@@ -1,6 +1,7 @@
 //! The checks that a restored, recovered or migrated member passes before it serves clients.
 //!
-//! `confirm` waits until a majority has the same revision, and `raise` raises the revision after a restore.
+//! `confirm` waits until a majority has the same revision, and `raise` raises the revision after a
+//! restore.
 
 mod confirm;
 pub(crate) mod raise;
@@ -16,16 +17,17 @@ use crate::migration::Migration;
 use crate::migration::etcd_hashes::{self, DiffersFromEtcd};
 pub(crate) use confirm::OtherRevision;
 
-/// Longest wait for the first comparison of the keys. With more data, the member serves before it knows.
+/// The longest wait for the first comparison of the keys. If the comparison takes longer, the
+/// member starts serving without its result.
 const FIRST_COMPARISON: Duration = Duration::from_secs(3);
 /// The time between two comparisons while the members disagree.
 const DISPUTE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The progress of the checks.
+/// The progress of the checks that a member with imported data passes before it serves clients.
 #[derive(Default)]
 pub(crate) struct RestoreState {
-    /// True while this member was restored and the cluster has not raised the revision yet. The other members
-    /// read it with the `Chain` RPC.
+    /// True while this member was restored and the cluster has not raised the revision yet. The
+    /// other members read it with the `Chain` RPC.
     pub(crate) awaits_raise: AtomicBool,
     /// True while this member has waited unusually long for a majority to confirm its revision.
     pub(crate) lacks_confirmation: AtomicBool,
@@ -44,9 +46,9 @@ pub(crate) enum CheckError {
     Mark(#[from] OpenError),
 }
 
-/// Compares data that come from a file with those of the other members, and raises the revision after a restore.
-/// `compares` is the feature gate CompareWithEtcd. `saved_revision` resolves to the highest revision in the
-/// backup repository, and is awaited only for a raise.
+/// Compares data that was imported from a file with the data of the other members, and raises the
+/// revision after a restore. `compares` is the feature gate CompareWithEtcd. `saved_revision`
+/// resolves to the highest revision in the backup repository, and is awaited only for a raise.
 pub(crate) async fn check_imported_data(
     migration: &Migration,
     state: &RestoreState,
@@ -57,14 +59,16 @@ pub(crate) async fn check_imported_data(
     let is_unconfirmed = compares && etcd_hashes::is_unconfirmed(app).await;
     let revisions = OptionFuture::from(is_unconfirmed.then(|| confirm::confirm(app, state)));
     let keys = || tokio::time::timeout(FIRST_COMPARISON, etcd_hashes::compare(migration));
-    // At once, because an etcd applies no write while it answers either question.
+    // Both checks run concurrently, because an etcd member applies no writes while it serves either
+    // request.
     let (revisions, keys) = tokio::join!(revisions, OptionFuture::from(compares.then(keys)));
-    // Other revisions come first: they are the cause if the keys differ as well.
+    // A revision mismatch is reported first, because it is the cause if the keys differ as well.
     revisions.transpose()?;
     keys.and_then(Result::ok).transpose()?;
     let own = app.node.status().member_id;
-    // No majority says yet whose keys are right, so a restored member waits. A migrated member has served its keys
-    // as etcd, and to hold it back would only cause an outage.
+    // While no majority has decided whose keys are correct, a restored member waits. A migrated
+    // member does not wait: it has already served these keys as etcd, so waiting would only cause
+    // an outage.
     let is_restored = is_unconfirmed && app.reader.restored_at().is_some();
     while is_restored && migration.comparisons.lock().doubts.contains_key(&own) {
         tokio::time::sleep(DISPUTE_PAUSE).await;

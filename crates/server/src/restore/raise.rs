@@ -1,5 +1,6 @@
-//! Has the cluster raise its revision before a restored or recovered member serves, so that no client sees a revision
-//! twice. An etcd cannot apply that log entry, so nothing is raised beside one.
+//! Raises the cluster's revision before a restored or recovered member serves clients, so that no
+//! client sees the same revision twice. etcd cannot apply that log entry, so the revision is not
+//! raised while any member runs etcd.
 
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,16 +20,17 @@ use crate::migration::Migration;
 use crate::peers::key_hashes::others;
 use crate::peers::revisions::newest_state;
 
-/// How long a member that has not started is waited for, to learn which program it runs.
+/// How long to wait for a member that has not started yet, to find out which program it runs.
 const START_WAIT: Duration = Duration::from_secs(3);
-/// How long a member without a mark waits for the raise that another member has announced.
+/// How long a member without a restore marker waits for the raise that another member has
+/// announced.
 const RAISE_WAIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What the other members say.
+/// A summary of the other members' replies about raising the revision.
 #[derive(Default)]
 struct Others {
-    /// One that runs etcd, or a Kelson that cannot raise its revision.
+    /// A member that runs etcd, or a version of Kelson that cannot raise the revision.
     unable: Option<u64>,
     has_silent: bool,
     awaits_raise: bool,
@@ -55,7 +57,8 @@ impl Others {
     }
 }
 
-/// Reads the mark of a restore, and tells the other members of it from now on.
+/// Reads the marker file of a restore, and from now on reports the pending raise to the other
+/// members.
 pub(crate) fn announce(app: &App, state: &RestoreState) -> Result<(), OpenError> {
     state.awaits_raise.store(PendingRaise::read(member_dir(app))?.is_some(), Relaxed);
     Ok(())
@@ -65,11 +68,12 @@ fn member_dir(app: &App) -> &Path {
     app.reader.state_dir().parent().unwrap_or(Path::new("."))
 }
 
-/// Returns once the revision is raised, or if no raise is due or possible. `saved_revision` resolves to the highest
-/// revision in the member's backup repository, which `snapshot restore` does not read.
+/// Returns once the revision is raised, or if no raise is due or possible. `saved_revision`
+/// resolves to the highest revision in the member's backup repository, which `snapshot restore`
+/// does not read.
 ///
 /// # Errors
-/// The mark cannot be read or removed.
+/// The marker file of the restore cannot be read or removed.
 pub(super) async fn before_serving(
     migration: &Migration,
     state: &RestoreState,
@@ -113,7 +117,8 @@ async fn propose(app: &App, pending: PendingRaise) -> Result<(), String> {
     outcome.map_err(|error| error.to_string())?.result.map(drop).map_err(|error| error.to_string())
 }
 
-/// etcd's tools leave no mark, but another member of the same restore may have one.
+/// Waits for a raise that another member may propose. etcd's restore tools leave no marker file,
+/// but another member of the same restore may have one.
 async fn await_raise_of_others(migration: &Migration) {
     let app = &migration.app;
     let reader = &app.reader;
@@ -127,7 +132,8 @@ async fn await_raise_of_others(migration: &Migration) {
         let wait =
             if others.awaits_raise { RAISE_WAIT } else { START_WAIT * others.has_silent.into() };
         if begun.elapsed() >= wait {
-            // The raise may have been committed before the answers.
+            // The raise may have been committed before the members replied, so catch up before
+            // serving.
             let _serves_without_leader = app.node.read_barrier().await;
             return;
         }
