@@ -1,5 +1,5 @@
-//! The one task that raises and clears NOSPACE alarms. It collects the facts about the quota, the memory and the
-//! disks, and proposes the changes that `decision` returns.
+//! The one task that raises and clears NOSPACE alarms. It collects the facts about the quota, the
+//! memory and the disks, and proposes the changes that `decision` returns.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,10 +16,11 @@ use super::state::{ENFORCES_RESERVE, Lack, REFUSALS_MAX, Refusal, SpaceState, is
 use crate::app::App;
 use crate::peers::probes::Probes;
 
-/// The alarm ends when the store is below this share of the quota and of the memory for keys. The margin keeps the
-/// alarm from returning at once. Unit: percent.
+/// The alarm ends when the store is below this share of the quota and of the memory for keys. The
+/// margin keeps the alarm from returning at once. Unit: percent.
 pub(super) const ROOM_AGAIN: i64 = 90;
-/// The store must have had room for this long. By then, a script has seen the alarm that it wants to disarm.
+/// The store must have had room for this long before the alarm is cleared. The delay lets a script
+/// see the alarm that it is about to disarm.
 const ROOM_TIME: Duration = Duration::from_secs(10);
 
 /// Keeps this member's alarm current until the future is dropped.
@@ -71,9 +72,9 @@ fn is_nearly_full(app: &App) -> bool {
         || app.reader.keys_fill() >= ROOM_AGAIN
 }
 
-/// Whether no member is known to ignore an alarm with a reserve, as etcd and Kelson 0.4.0 do. A member that has
-/// not answered yet does not prevent the reserve: such a member would accept writes a little longer, but would still
-/// apply the log with the same results.
+/// Whether no member is known to ignore an alarm with a reserve, as etcd and Kelson 0.4.0 do. A
+/// member that has not answered yet does not prevent the reserve: such a member would accept writes
+/// a little longer, but would still apply the log with the same results.
 fn allows_reserve(app: &App, probes: &Probes) -> bool {
     let is_old = |id| probes.version(id).is_some() && probes.header(id, ENFORCES_RESERVE).is_none();
     !app.node.is_mixed() && !app.reader.members().iter().any(|member| is_old(member.id))
@@ -102,9 +103,10 @@ async fn carry_out(app: &App, causes: &mut Causes, facts: Facts) -> Result<(), P
     Ok(())
 }
 
-/// Clears the alarms that their members cannot clear: those of removed members, NOSPACE alarms from before a restore,
-/// and alarms with a reserve beside a member that may not know them. If the cause remains, a member raises its own
-/// alarm. An alarm that an operator has raised for another id stays, as in etcd.
+/// Clears the alarms that their members cannot clear: those of removed members, NOSPACE alarms from
+/// before a restore, and alarms with a reserve while some member may not support them. If the cause
+/// remains, a member raises its own alarm. An alarm that an operator has raised for another id
+/// stays, as in etcd.
 async fn clear_orphans(app: &App, stored: &[AlarmMember], allows_reserve: bool) {
     let reader = &app.reader;
     for alarm in stored.iter().filter(|alarm| alarm.member_id != app.node.ids().1) {

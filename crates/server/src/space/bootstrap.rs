@@ -3,8 +3,8 @@
 use kelson_config::Config;
 use kelson_storage::{DefragmentError, Reader, StoreMaintenance};
 
-/// Returns the disk space of removed data to the system before clients are served, if there is at
-/// least as much as the flag says.
+/// Returns the disk space of removed data to the system before clients are served, if that space
+/// reaches the flag's threshold.
 ///
 /// # Errors
 /// The reason why the store has stopped during the defragmentation.
@@ -37,7 +37,7 @@ pub(crate) async fn defragment_at_start(config: &Config, reader: &Reader) -> Res
             "finished defragmenting"
         ),
         Err(DefragmentError::Stopped(error)) => return Err(error.to_string()),
-        // The member can serve all the same.
+        // The member can still serve after a failed defragmentation.
         Err(error) => tracing::warn!(%error, "defragmentation failed"),
     }
     Ok(())

@@ -80,7 +80,7 @@ async fn compact(node: &Node, revision: i64) -> bool {
 /// State of the periodic mode: the revisions that were current during the last period.
 struct PeriodicCompaction {
     interval: Duration,
-    /// The newest sample is last. Bounded by the samples of one period.
+    /// The sampled revisions of at most one period, the newest last.
     samples: VecDeque<i64>,
     samples_max: usize,
     /// Earliest time of the next compaction: one period after the start, then one interval after

@@ -10,8 +10,8 @@ pub(super) const KEY_OVERHEAD: usize = 256;
 /// The cost of granting a lease.
 pub(crate) const LEASE_COST: Cost = Cost { bytes: 64, memory: 640, kept: 0 };
 
-/// The number of copies in memory of a value that a put with `ignore_value` keeps: the old row, the new row, and
-/// two in the checkpoint.
+/// The number of copies in memory of a value that a put with `ignore_value` keeps: the old row, the
+/// new row, and two in the checkpoint.
 const KEPT_COPIES: i64 = 4;
 
 /// The most that a request adds. Unit: bytes.
@@ -35,7 +35,8 @@ impl Cost {
     }
 }
 
-/// Returns the cost of a put. `size_of` returns the current size of a key with its value, which `ignore_value` writes again.
+/// Returns the cost of a put. `size_of` returns the current size of a key with its value, which
+/// `ignore_value` writes again.
 #[must_use]
 pub(crate) fn put_cost(request: &PutRequest, size_of: &impl Fn(&[u8]) -> usize) -> Cost {
     let old = if request.ignore_value { size_of(&request.key) } else { 0 };

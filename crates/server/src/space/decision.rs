@@ -1,10 +1,11 @@
-//! Decides which NOSPACE alarm this member has, from the quota, the memory and the disks. The decision does no I/O.
+//! Decides which NOSPACE alarm this member has, from the quota, the memory and the disks. The
+//! decision does no I/O.
 
 use kelson_api::etcdserverpb::AlarmType;
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_storage::NOSPACE_WITH_RESERVE;
 
-/// The stored type of etcd's NOSPACE alarm, under which applying refuses every write.
+/// The stored type of etcd's NOSPACE alarm, under which every write is refused when it is applied.
 pub(super) const NOSPACE_STRICT: i32 = AlarmType::Nospace as i32;
 
 /// The inputs of the decision.
@@ -24,12 +25,14 @@ pub(super) struct Facts {
     pub(super) has_reserve_alarm: bool,
 }
 
-/// What one decision passes on to the next. The log does not record who has raised an alarm of etcd's kind, or why.
+/// The state that one decision passes on to the next. It is needed because the log does not record
+/// who has raised an alarm of etcd's kind, or why.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Causes {
     /// The quota or the memory limit has raised the alarm, and there is no room yet.
     is_store_full: bool,
-    /// This member has proposed its alarm of etcd's kind, and must clear it. An alarm that a client has raised stays.
+    /// This member has proposed its alarm of etcd's kind, and must clear it. An alarm that a client
+    /// has raised is not cleared.
     owns_strict_alarm: bool,
 }
 
@@ -41,7 +44,8 @@ impl Causes {
 
     /// Returns the changes to propose, in order, each with the stored type of its alarm.
     pub(super) fn decide(&mut self, facts: Facts) -> Vec<(AlarmAction, i32)> {
-        // As in etcd, an alarm that an operator has disarmed returns only with the next refused write.
+        // As in etcd, an alarm that an operator has disarmed returns only with the next refused
+        // write.
         let is_still_raised =
             facts.has_reserve_alarm || self.is_store_full && facts.has_strict_alarm;
         self.is_store_full = facts.is_write_refused || is_still_raised && !facts.has_room;
@@ -50,8 +54,9 @@ impl Causes {
             facts.are_disks_full || self.is_store_full && !facts.allows_reserve;
         self.owns_strict_alarm |=
             if facts.has_strict_alarm { facts.is_write_refused } else { needs_strict_alarm };
-        // Alarms are raised first, so that a change of the kind leaves no time without an alarm. An owned alarm is
-        // cleared even if it is not active, because a proposal that has timed out may still be applied.
+        // Alarms are raised first, so that a change of the kind leaves no time without an alarm. An
+        // owned alarm is cleared even if it is not active, because a proposal that has timed out
+        // may still be applied.
         let changes = [
             (needs_strict_alarm && !facts.has_strict_alarm, AlarmAction::Activate, NOSPACE_STRICT),
             (
@@ -81,7 +86,8 @@ impl Causes {
 mod tests {
     use super::*;
 
-    /// Plays one decision for each word, and returns the alarms after each: `S` is strict, and `R` has a reserve.
+    /// Runs one decision for each word of `steps`. Returns the active alarms after each decision:
+    /// `S` for the strict alarm, and `R` for the alarm with a reserve.
     fn play(steps: &str) -> String {
         let mut causes = Causes::default();
         let mut facts = Facts { allows_reserve: true, ..Facts::default() };

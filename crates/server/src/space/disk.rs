@@ -1,6 +1,7 @@
-//! Watches this member's disk. If the disk is full, or if this member leads, it also asks the other voters. The disks
-//! count as full while the voters with room are no majority: writes through members with larger disks must not take
-//! the reserves that deletions and compactions need.
+//! Monitors the free space on this member's disk. If the disk is full, or if this member is the
+//! leader, the other voters are asked for their free space too. The disks count as full while the
+//! voters with room do not form a majority. Otherwise, writes through members with larger disks
+//! could use up the reserves that deletions and compactions need.
 
 use std::time::{Duration, Instant};
 
@@ -14,11 +15,14 @@ const CHECK_MAX: Duration = Duration::from_secs(2);
 const CHECK_MIN: Duration = Duration::from_millis(20);
 /// The maximum time between two checks while the disks are full.
 const CHECK_IF_FULL: Duration = Duration::from_millis(500);
-/// The next check comes before writes at this rate would have taken the room. Unit: bytes per millisecond.
+/// The next check is scheduled before writes at this rate could fill the disk. Unit: bytes per
+/// millisecond.
 const FASTEST_WRITES: u64 = 1 << 20;
-/// Within this time, the log and a checkpoint release the disk space that a burst of writes has taken.
+/// Within this time, the log and a checkpoint release the disk space that a burst of writes has
+/// taken.
 const BURST_TIME: Duration = Duration::from_millis(2500);
-/// The alarm ends only with this much room, so that the next write does not raise it again. Unit: bytes.
+/// The alarm ends only with this much room, so that the next write does not raise it again. Unit:
+/// bytes.
 pub(super) const ROOM_AGAIN: u64 = 6 << 20;
 
 /// The results of the checks so far.
@@ -26,20 +30,20 @@ pub(super) const ROOM_AGAIN: u64 = 6 << 20;
 pub(super) struct DiskWatch {
     /// Whether this member's own disk was full at the last check.
     is_short: bool,
-    /// When this member last asked the other voters as their leader.
+    /// When this member, as the leader, last asked the other voters for their free space.
     last_survey: Option<Instant>,
-    /// Since when the voters with room have been no majority.
+    /// Since when the voters with free space have not formed a majority.
     lacking_since: Option<Instant>,
     are_full: bool,
 }
 
 impl DiskWatch {
-    /// Whether the disks call for the NOSPACE alarm.
+    /// Whether the disks are so full that the NOSPACE alarm must be active.
     pub(super) fn are_full(&self) -> bool {
         self.are_full
     }
 
-    /// Records that a write has waited for disk space in vain.
+    /// Records that a write was refused after waiting for disk space.
     pub(super) fn note_refused_write(&mut self) {
         self.are_full = true;
     }
@@ -70,12 +74,13 @@ impl DiskWatch {
         let until_full = Duration::from_millis(app.node.disk_room() / FASTEST_WRITES);
         let until_full = until_full.clamp(CHECK_MIN, longest);
         tokio::time::sleep(until_full).await;
-        // Without a write, only other programs use up disk space.
+        // Until the next write, only other programs use up disk space, so the pause may be longer.
         let _is_idle = tokio::time::timeout(longest - until_full, revision.changed()).await;
     }
 }
 
-/// Whether writes have taken a quarter of the reserve's base.
+/// Whether the log cannot grow, or the free space has fallen below the reserve by more than a
+/// quarter of the reserve's base size.
 fn is_reserve_at_risk(app: &App) -> bool {
     let Some(space) = app.reader.disk_space() else { return false };
     let base = DiskSpace::of(&space.dir).map_or(0, |base| base.wanted_bytes);

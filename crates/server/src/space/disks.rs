@@ -1,15 +1,18 @@
-//! How much the cluster can still write. An entry needs a quorum, so one full disk stops nobody.
+//! Determines how much the cluster can still write to its disks. An entry needs only a quorum, so a
+//! single full disk does not stop writes.
 
 use std::time::{Duration, Instant};
 
 use kelson_raft::Node;
 
-/// A voter without an answer may only restart. It counts as having room for so long, and for so many bytes:
-/// the others must still have their reserves if it does not return.
+/// A voter that does not reply may only be restarting. It is assumed to have room for this long and
+/// for this many bytes of log. The limits ensure that the other voters still have their reserves if
+/// it does not return.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const SILENT_BYTES: u64 = 8 << 20;
 
-/// What the other voters have said of their disks. Callers that come together share one round of questions.
+/// The free disk space that the other voters have reported. Concurrent callers share one round of
+/// requests.
 #[derive(Default)]
 pub(crate) struct DiskSurvey(tokio::sync::Mutex<Answers>);
 
@@ -17,27 +20,29 @@ pub(crate) struct DiskSurvey(tokio::sync::Mutex<Answers>);
 struct Answers {
     asked: Option<Instant>,
     rooms: Vec<(u64, Option<u64>)>,
-    /// The time and the last log index when a voter first gave no answer.
+    /// The time and this member's last log index when a voter first failed to reply.
     silent_since: Option<(Instant, u64)>,
 }
 
-/// The free bytes beyond the reserves.
+/// The free disk space of the voters beyond their reserves. Unit: bytes.
 pub(crate) struct Rooms {
-    /// What a quorum of the voters has at least.
+    /// The free space that every member of some quorum has.
     pub(crate) quorum: u64,
-    /// The least that a voter has told.
+    /// The smallest free space that any voter has reported.
     least_told: u64,
 }
 
 impl Rooms {
-    /// Whether disks keep the cluster from writing so many bytes. Members that are only down do not.
+    /// Whether full disks keep the cluster from writing `bytes`. Members that are merely down do
+    /// not count as full.
     pub(crate) fn lack(&self, bytes: u64) -> bool {
         self.quorum < bytes && self.least_told < bytes
     }
 }
 
 impl DiskSurvey {
-    /// Asks the other voters. No answer is older than this call.
+    /// Asks the other voters for their free disk space. Only replies to requests that were sent
+    /// after this call are used.
     pub(crate) async fn ask(&self, node: &Node) -> Rooms {
         let called = Instant::now();
         let mut answers = self.0.lock().await;

@@ -1,8 +1,9 @@
 //! The limits on the size of the store, and the NOSPACE alarm.
 //!
 //! - `cost` computes the cost of a write, and `quota` admits the write or has the alarm raised.
-//! - `reserve` pays for the writes that keep Kubernetes alive while the store is full.
-//! - `disks` asks the voters for their free disk space, and `disk` decides whether the disks are full.
+//! - `reserve` admits the writes that keep Kubernetes alive while the store is full.
+//! - `disks` asks the voters for their free disk space, and `disk` decides whether the disks are
+//!   full.
 //! - `alarm` is the only task that raises and clears the alarm, as `decision` determines.
 //! - `reclaim` defragments the store.
 //! - `compact` implements automatic compaction, and `bootstrap` the defragmentation at the start.

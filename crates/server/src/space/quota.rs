@@ -1,5 +1,6 @@
-//! Admits writes: checks that a write fits the quota, and leaves the reserves of memory and disk free. If a write
-//! does not fit, this module has the NOSPACE alarm raised before it refuses the write.
+//! Admits writes: checks that a write fits the quota, and leaves the reserves of memory and disk
+//! free. If a write does not fit, this module has the NOSPACE alarm raised before it refuses the
+//! write.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -14,15 +15,18 @@ use super::cost::{Cost, KEY_OVERHEAD};
 use super::state::{Lack, SpaceState, has_alarm};
 use crate::app::App;
 
-/// A write takes its size on disk this many times: in the log, in the state, and in the reserve for a defragmentation.
+/// A write takes its size on disk this many times: in the log, in the state, and in the reserve for
+/// a defragmentation.
 const DISK_COPIES: u64 = 3;
 
-/// Writes may use this fraction of the measured room, for at most this time, before the room is measured again.
+/// Writes may use the measured room divided by `CREDIT_PART`, for at most `CREDIT_TIME`, before the
+/// room is measured again.
 const CREDIT_PART: i64 = 8;
 const CREDIT_TIME: Duration = Duration::from_millis(100);
 
-/// The longest time that a write waits for other writes to end, and for the log and the checkpoint to release the
-/// disk space that a burst has taken. Clients wait for five seconds.
+/// The longest time that a write waits for other writes to end, and for the log and the checkpoint
+/// to release the disk space that a burst has taken. This is less than the five seconds after which
+/// clients time out.
 const WAIT_MAX: Duration = Duration::from_millis(2500);
 const WAIT_STEP: Duration = Duration::from_millis(20);
 
@@ -33,11 +37,13 @@ pub(crate) struct Quota {
     /// The cost of the admitted writes that have not ended.
     pending_bytes: AtomicI64,
     pending_memory: AtomicI64,
-    /// The number of further bytes that certainly fit the quota and the disk, and the time until which that holds.
+    /// The number of further bytes that certainly fit the quota and the disk, and the time until
+    /// which that holds.
     credit: Mutex<(i64, Instant)>,
 }
 
-/// An admitted write. Its cost counts as pending until this value is dropped. By then, the store includes the write.
+/// An admitted write. Its cost counts as pending until this value is dropped. By then, the store
+/// includes the write.
 pub(crate) struct Admitted<'a> {
     quota: &'a Quota,
     cost: Cost,
@@ -63,8 +69,8 @@ impl Quota {
         }
     }
 
-    /// Admits a write of this cost from the connection `flow`. `is_vital` is called only if the store is full, and
-    /// returns whether the reserve pays for the write.
+    /// Admits a write of this cost from the connection `flow`. `is_vital` is called only if the
+    /// store is full, and returns whether the write may use the reserve.
     ///
     /// # Errors
     /// `NoSpace` if the write does not fit, or the reason why the alarm could not be raised.
@@ -88,7 +94,8 @@ impl Quota {
         Box::pin(self.admit_measured(cost, flow, &is_vital)).await
     }
 
-    /// Counts a write as pending. Also returns the total cost of the pending writes, including this one.
+    /// Counts a write as pending. Also returns the total cost of the pending writes, including this
+    /// one.
     fn count(&self, cost: Cost) -> (Admitted<'_>, Cost) {
         let bytes = self.pending_bytes.fetch_add(cost.bytes, Ordering::Relaxed);
         let memory = self.pending_memory.fetch_add(cost.memory, Ordering::Relaxed);
@@ -126,7 +133,7 @@ impl Quota {
                     return Err(Error::NoSpace);
                 }
             }
-            // Smaller requests still fit, so this is no reason for the alarm.
+            // Smaller requests still fit, so this refusal does not raise the alarm.
             if !uses_reserve && keys_room < cost.memory {
                 return Err(Error::RequestTooLarge);
             }
@@ -153,8 +160,8 @@ impl Quota {
         }
     }
 
-    /// The largest cost for which there is disk space. The other members are asked only if this member has too
-    /// little space. If only the others lack space, they raise the alarm themselves.
+    /// The largest cost for which there is disk space. The other members are asked only if this
+    /// member has too little space. If only the others lack space, they raise the alarm themselves.
     async fn disk_room(&self, cost: Cost) -> i64 {
         let wanted = self.pending_bytes.load(Ordering::Relaxed) + cost.bytes;
         let mut room = self.app.node.disk_room();

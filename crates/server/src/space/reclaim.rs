@@ -1,5 +1,5 @@
-//! Keeps this member's store below its quota without an operator. The task warns before the quota is
-//! reached, and defragments the store to return the space of deleted data to the disk.
+//! Keeps this member's store below its quota without an operator. The task warns before the quota
+//! is reached, and defragments the store to return the space of deleted data to the disk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,15 +19,17 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// From this share of the quota on, the member warns, and rewrites files to free space. Unit:
 /// percent.
 const NEARLY_FULL: i64 = 80;
-/// Files are rewritten if this share of the quota was freed since the last time. Unit: percent.
+/// Files are rewritten if this share of the quota was freed since the last rewrite. Unit: percent.
 const FREED: i64 = 5;
 /// Without an alarm, files are rewritten after at least this many checks, which is an hour: the
 /// database reuses freed space anyway.
 const REWRITE_CHECKS: u32 = 720;
-/// A better chance waits so many times as long as the last rewrite took, because compactions wait for a
-/// rewrite, and a script may ask for many small ones.
+/// After a rewrite, the next attempt waits this many times as long as the rewrite took, even if the
+/// conditions improve. Compactions wait for a rewrite, and a script may request many small
+/// compactions.
 const REST: u32 = 3;
-/// A rewrite that had no room is tried again once so much more is free. Unit: bytes.
+/// A rewrite that failed for lack of disk space is retried once this much more space is free. Unit:
+/// bytes.
 const MORE_ROOM: u64 = 1 << 20;
 
 /// Checks the store until the future is dropped.
@@ -73,8 +75,9 @@ pub(crate) async fn run(app: App, state: Arc<SpaceState>) {
     }
 }
 
-/// Waits until no other member defragments by itself, unless writes are refused anyway. Each member raises
-/// its flag before it asks, so at least one of two sees the other.
+/// Waits until no other member runs an automatic defragmentation, unless this member's NOSPACE
+/// alarm refuses writes anyway. Each member sets its flag before it asks the others, so of two
+/// concurrent members at least one sees the other's flag.
 async fn wait_for_others(app: &App, state: &SpaceState) {
     let is_busy = |id| async move {
         let mut client = SideClient::new(app.node.peer_channel(id));
@@ -98,15 +101,15 @@ async fn wait_for_others(app: &App, state: &SpaceState) {
     }
 }
 
-/// What decides whether a rewrite frees space now. Deleted data leave the files later than the count of
-/// bytes in use, and much later beside a backup.
+/// The conditions that determine whether a rewrite would free space now. Deleted data is removed
+/// from the files later than from the count of bytes in use, and much later while a backup runs.
 #[derive(Clone, Copy)]
 struct Chance {
-    /// Compacted rows are still on disk.
+    /// Whether compacted rows are still on disk.
     is_removing: bool,
     finished_compaction: i64,
     free_bytes: u64,
-    /// What can be written before the disk counts as full.
+    /// The number of bytes that can be written before the disk counts as full.
     usable_bytes: u64,
 }
 
@@ -121,25 +124,27 @@ impl Chance {
     }
 }
 
-/// What the last checks have found.
+/// The state that the task keeps between checks, to decide when to warn and when to rewrite the
+/// files.
 struct Space {
-    /// 0 or less means no quota. Unit: bytes.
+    /// The quota, where 0 or less means no quota. Unit: bytes.
     quota: i64,
     has_warned: bool,
     /// The largest amount of data since files were last rewritten. Unit: bytes.
     most_in_use: i64,
     /// Number of checks until files may be rewritten without an alarm.
     rewrite_pause: u32,
-    /// The finished compaction at the last rewrite during this alarm.
+    /// The last finished compaction when the files were last rewritten during the current alarm.
     tried: Option<i64>,
-    /// The free space after the last rewrite, if that had no room. Unit: bytes.
+    /// The free disk space after the last rewrite, if that rewrite failed for lack of space. Unit:
+    /// bytes.
     too_little: Option<u64>,
-    /// The finished compaction and the amount of data at the last rewrite for a full disk or memory, or the
-    /// largest amount since.
+    /// The last finished compaction at the last rewrite for a full disk or full memory, and the
+    /// largest amount of data from that rewrite on.
     relieved: (i64, i64),
-    /// Number of checks until a better chance is taken.
+    /// The number of checks until improved conditions may trigger another rewrite.
     rest: u32,
-    /// The finished compaction at the last check.
+    /// The revision of the last finished compaction, as of the previous check.
     finished_compaction: i64,
 }
 
@@ -177,7 +182,8 @@ impl Space {
         // On a busy member, the next compaction may always come before the last one has finished.
         let before = std::mem::replace(&mut self.finished_compaction, chance.finished_compaction);
         let have_rows_left = !chance.is_removing || chance.finished_compaction != before;
-        // A full disk refuses writes, which only an alarm does anyway.
+        // A copy that fills the disk would cause writes to be refused. That is acceptable only
+        // during an alarm, which refuses writes anyway.
         let copy = if chance.is_removing { total } else { total.min(in_use) };
         let is_harmless = copy.unsigned_abs() <= chance.usable_bytes;
         let is_due = self.rewrite_pause == 0 && have_rows_left && is_harmless;
@@ -201,8 +207,8 @@ impl Space {
         true
     }
 
-    /// Whether rewriting the files may relieve a full disk or memory, whatever the quota is. sled gives back
-    /// neither the space nor the leaves of removed rows by itself.
+    /// Whether rewriting the files may relieve a full disk or memory, whatever the quota is. sled
+    /// gives back neither the space nor the leaves of removed rows by itself.
     fn should_relieve(&mut self, in_use: i64, has_alarm: bool, chance: Chance) -> bool {
         let (compaction, most_in_use) = &mut self.relieved;
         *most_in_use = in_use.max(*most_in_use);

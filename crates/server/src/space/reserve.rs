@@ -1,5 +1,5 @@
-//! The reserve beyond the quota. While the store is full, the writes that keep Kubernetes alive are paid from this
-//! reserve, and all other writes are refused before they are proposed.
+//! The reserve beyond the quota. While the store is full, the writes that keep Kubernetes alive are
+//! charged to this reserve, and all other writes are refused before they are proposed.
 
 use std::collections::HashMap;
 
@@ -13,19 +13,20 @@ use parking_lot::Mutex;
 use super::cost::Cost;
 use crate::app::App;
 
-/// One connection may spend this fraction of the quota, or the minimum below. 5,000 nodes write about 250 MB of
-/// Leases in ten minutes, and kube-apiserver compacts each revision within that time.
+/// One connection may spend the quota divided by `QUOTA_FRACTION`, and at least `BYTES_MIN`. 5,000
+/// Kubernetes nodes write about 250 MB of Leases in ten minutes, and kube-apiserver compacts each
+/// revision within that time.
 const QUOTA_FRACTION: usize = 10;
 const BYTES_MIN: usize = 16 << 20;
-/// The reserve is closed when the keys take this much of their room in memory. Unit: percent.
+/// The reserve admits no more writes once the keys fill this share of their memory. Unit: percent.
 const KEYS_FILL_MAX: i64 = 105;
 
-/// Whether the reserve pays for this put.
+/// Whether this put may use the reserve.
 pub(crate) fn is_vital_put(put: &PutRequest) -> bool {
     !put.ignore_value && is_vital_write(&put.key, &put.value)
 }
 
-/// Whether the reserve pays for every put in both branches of a transaction.
+/// Whether every put in both branches of a transaction may use the reserve.
 pub(crate) fn is_vital_txn(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
         Some(Request::RequestPut(put)) => is_vital_put(put),
@@ -72,12 +73,14 @@ impl Spending {
     }
 }
 
-/// This member's reserve.
+/// This member's reserve beyond the quota, with the amount that has been spent during the current
+/// alarm.
 #[derive(Default)]
 pub(super) struct Reserve(Mutex<Option<Spending>>);
 
 impl Reserve {
-    /// Takes the cost of a vital write from the reserve. Returns false if the connection gets no more of it.
+    /// Charges the cost of a vital write to the reserve. Returns false if the connection may use no
+    /// more of the reserve.
     pub(super) fn spend(&self, app: &App, flow: Flow, cost: Cost) -> bool {
         if app.reader.keys_fill() >= KEYS_FILL_MAX {
             return false;

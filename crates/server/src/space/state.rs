@@ -1,4 +1,4 @@
-//! The state that the admission of writes and the tasks of this feature share.
+//! The state that write admission shares with the alarm and defragmentation tasks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,7 +12,8 @@ use super::disks::DiskSurvey;
 use super::reserve::Reserve;
 use crate::app::App;
 
-/// A header in the reply to the `Chain` RPC: the member is running an automatic defragmentation, or waits for its turn.
+/// A header in the reply to the `Chain` RPC: the member is running an automatic defragmentation, or
+/// waits for its turn.
 pub(super) const DEFRAGMENTING: &str = "kelson-defragmenting";
 /// A header in the reply to a probe: the member enforces a NOSPACE alarm with a reserve.
 pub(super) const ENFORCES_RESERVE: &str = "kelson-space-reserve";
@@ -34,7 +35,7 @@ pub(super) struct Refusal {
     pub(super) raised: oneshot::Sender<Result<(), ProposeError>>,
 }
 
-/// The state of this feature.
+/// The state that write admission shares with the alarm and defragmentation tasks.
 pub(crate) struct SpaceState {
     refusals: mpsc::Sender<Refusal>,
     /// The alarm task keeps this receiver locked for as long as it runs.
@@ -67,8 +68,9 @@ impl SpaceState {
         if is_raised(app) { Ok(()) } else { self.report(lack).await }
     }
 
-    /// Makes the alarm task responsible for an alarm that an earlier run has left, whose cause is unknown. Call it
-    /// after the member has published itself: until then, its log may lack an alarm that it has proposed.
+    /// Makes the alarm task responsible for an alarm that an earlier run has left, whose cause is
+    /// unknown. Call it after the member has published itself: until then, its log may lack an
+    /// alarm that it has proposed.
     pub(crate) async fn adopt_earlier_alarm(&self, app: &App) {
         if is_raised(app) {
             let _task_retries = self.report(Lack::Store).await;
