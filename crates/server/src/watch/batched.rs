@@ -1,4 +1,5 @@
-//! Sends a huge revision to one watcher. Its events are read in batches, as fast as the client takes them.
+//! Sends a huge revision, which is too large for a queue or a history slice, to one watcher. The
+//! events are read from the store in batches, as fast as the client reads them.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ pub(super) type ReplyParts = BoxStream<'static, Result<ReplyPart, Error>>;
 
 pub(super) struct BatchedReply {
     pub(super) head: WatchResponse,
-    /// A response of this size is split into fragments.
+    /// A response of at least this size is split into fragments.
     pub(super) fragment_bytes: usize,
     pub(super) hub: HubHandle,
     pub(super) connection_budget: Arc<ConnectionBudget>,
@@ -28,13 +29,13 @@ struct Remaining {
     batches: std::vec::IntoIter<EventBatch>,
     total_bytes: usize,
     bytes: usize,
-    /// Counts the longest batch. A response that has begun never waits for memory, because the gateway
-    /// may hold much for it until it ends.
+    /// Reserves memory for the largest batch. A response that has begun must never wait for memory,
+    /// because the gateway may buffer much of the response until it ends.
     _reservation: Reservation,
 }
 
 impl BatchedReply {
-    /// There are no parts if no event is selected.
+    /// Returns the parts of the response. The stream is empty if no event is selected.
     pub(super) fn parts(self, revision: BatchedRevision, wanted: EventSelection) -> ReplyParts {
         let measure = async move {
             let batches = self.hub.readers.batches.run(move || revision(&wanted)).await;
@@ -42,7 +43,8 @@ impl BatchedReply {
             let bytes = batches.as_slice().iter().map(|batch| batch.encoded_len).sum();
             let longest = batches.as_slice().iter().map(|batch| batch.encoded_len).max();
             let needed = memory(0, longest.unwrap_or(0));
-            // A watcher has no deadline, and its client would take a refusal for the end.
+            // Retry after a refusal, because a watcher has no deadline and its client would treat
+            // the error as the end of the watch.
             let _reservation = loop {
                 if let Ok(reservation) = self.connection_budget.wait_for(Use::Backlog, needed).await
                 {
@@ -64,7 +66,8 @@ impl Remaining {
         let read = move || read().map(|events| (events.len(), encode_events(&events)));
         let (count, events) = hub.readers.batches.run(read).await.map_err(|_| Error::Stopped)??;
         if events.len() != encoded_len {
-            // Only a compaction at this very revision removes some of its rows.
+            // The size can change only if a compaction at exactly this revision has removed some of
+            // its rows.
             return Err(Error::Compacted);
         }
         hub.stats.count_events_sent(count as u64);

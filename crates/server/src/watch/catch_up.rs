@@ -16,17 +16,19 @@ use crate::clients::call::WatchGauges;
 
 pub(super) struct Slice {
     pub(super) events: Arc<SharedRevision>,
-    /// It ends with the revision that was the newest when the read began.
+    /// Whether the slice ends with the revision that was the newest when the read began.
     pub(super) is_last: bool,
 }
 
 enum Attempt {
     Read(Slice),
-    /// The events need so much memory. They are read again, because they must not wait for it uncounted.
+    /// The events need this many bytes, and the budget has no room. They are dropped and read again
+    /// later, because events that wait for memory would be outside the budget.
     NoRoom(usize),
 }
 
-/// Reads from the first revision that one of the watchers lacks.
+/// Reads one slice of history, starting at the first revision that any of the watchers has not
+/// received.
 pub(super) async fn read_slice<S: WatchSource>(
     source: S,
     hub: HubHandle,
@@ -47,7 +49,8 @@ pub(super) async fn read_slice<S: WatchSource>(
             .run(move || attempt(&source, &interests, &gauges, &slices, hub.tuning, reservation));
         match read.await.map_err(|_| Error::Stopped)?? {
             Attempt::Read(slice) => return Ok(slice),
-            // A watcher has no deadline, and its client would take a refusal for the end.
+            // Retry after a refusal, because a watcher has no deadline and its client would treat
+            // the error as the end of the watch.
             Attempt::NoRoom(bytes) => {
                 let room = connection_budget.wait_for(Use::Backlog, bytes).await;
                 reservation = room.unwrap_or_else(|_| connection_budget.reserve(Use::Backlog));
@@ -69,7 +72,8 @@ fn attempt<S: WatchSource>(
     mut reservation: Reservation,
 ) -> Result<Attempt, Error> {
     let key = SliceKey::new(interests, source.compacted());
-    // With little memory left, a read of its own makes a smaller slice.
+    // A cached slice is used only if the budget has room for it. Otherwise a separate read produces
+    // a smaller slice.
     if let Some(mut events) = key.as_ref().and_then(|key| slices.get(key))
         && reservation.bytes() == 0
         && reservation.try_set(memory(events.len(), events.bytes()))
@@ -84,7 +88,8 @@ fn attempt<S: WatchSource>(
     }
     let from = first_wanted(interests);
     let (ranges, index) = merged(interests);
-    // `None` if nobody watches the key at this revision.
+    // Returns whether any watcher of the key needs `prev_kv`, or `None` if no watcher covers the
+    // key at this revision.
     let wants_prev_kv = |key: &[u8], revision: i64| {
         let mut wants = None;
         index.visit(key, |(next, prev_kv)| {
@@ -110,13 +115,14 @@ fn attempt<S: WatchSource>(
     let compacted = source.compacted();
     let wanted = changes.batches.iter().flat_map(|revised| {
         let events = revised.events.iter();
-        // So many are enough to tell that a revision is huge.
+        // This many events are enough to detect that a revision is huge.
         events
             .filter_map(|event| Some((event, wants_prev_kv(&event.kv.key, event.kv.mod_revision)?)))
             .take(huge_bytes / memory(1, 0) + 1)
     });
     for (event, wants) in wanted {
-        // Memory may still have a compacted pair, but all members must send the same.
+        // A compacted previous pair may still be in memory. It is left out, because all members
+        // must send the same events.
         let wants = wants && event.kv.mod_revision > compacted;
         if wants && event.lacks_prev_kv() {
             incomplete.push(events.len());
@@ -144,7 +150,7 @@ fn attempt<S: WatchSource>(
     }
     let pairs = (previous.read)(incomplete.partition_point(|at| *at < count))?;
     incomplete.into_iter().zip(pairs).for_each(|(at, pair)| events[at].prev_kv = pair);
-    // A compaction during the read may have taken previous pairs.
+    // A compaction during the read may have removed previous key-value pairs.
     if events.first().is_some_and(|first| first.kv.mod_revision < source.compacted()) {
         return Err(Error::Compacted);
     }
@@ -156,7 +162,8 @@ fn attempt<S: WatchSource>(
     Ok(slice(shared))
 }
 
-/// The distinct ranges, and for each the first wanted revision and whether anybody wants `prev_kv`.
+/// Returns the distinct ranges of the watchers, and an index that has for each range the first
+/// needed revision and whether any watcher needs `prev_kv`.
 fn merged(interests: &[Interest]) -> (Vec<KeyRange>, IntervalIndex<(i64, bool)>) {
     let mut ranges = BTreeMap::new();
     let mut index = IntervalIndex::new();
@@ -168,7 +175,8 @@ fn merged(interests: &[Interest]) -> (Vec<KeyRange>, IntervalIndex<(i64, bool)>)
     (ranges.into_keys().cloned().collect(), index)
 }
 
-/// The number and the bytes of the events up to the revision that fills a slice, or before a huge one.
+/// Returns the number and the size of the events that go into one slice. The slice ends with the
+/// revision that fills it, or before a huge revision.
 fn fitting(
     events: &[FeedEvent],
     sizes: &[usize],

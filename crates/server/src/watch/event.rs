@@ -1,5 +1,6 @@
-//! Events that watchers share. Each watcher selects its own when they are sent, and the first one that
-//! needs an event encodes it for all others. So memory grows with events plus watchers.
+//! Events that are shared between watchers. Each watcher selects its own events when they are sent,
+//! and the first watcher that needs an event encodes it for all others. Memory therefore grows with
+//! the sum of events and watchers, not with their product.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,43 +18,48 @@ use super::watchers::Interest;
 use crate::clients::budget::Reservation;
 use crate::clients::call::WatchGauges;
 
-/// The number of the events in a `WatchResponse`.
+/// The protobuf field number of `events` in a `WatchResponse`.
 const EVENTS_FIELD: u32 = 11;
-/// So many neighboring events are encoded together for the watchers that want them all.
+/// A run of this many consecutive events is encoded as one buffer for the watchers that select all
+/// of them.
 const RUN: usize = 256;
-/// A watcher looks at each of up to so many events; among more, it searches its keys.
+/// Up to this many events are scanned linearly for each watcher. Among more events, the watcher's
+/// keys are found by binary search.
 const UNSORTED_MAX: usize = 16;
 
-/// A running read of the previous key-value pairs that the feed lacks, by the number of their event.
+/// A pending read of the previous key-value pairs that the feed lacks. The result is keyed by the
+/// index of the event.
 pub(super) type Completion = Shared<BoxFuture<'static, Result<Arc<IdMap<KeyValue>>, Error>>>;
 
-/// A huge revision for one stream.
+/// A huge revision whose events have not been read from the store yet, queued for one stream.
 pub(super) struct Unread {
     pub(super) batches: BatchedRevision,
-    /// Shows in the stream's gauges that it delays compactions.
+    /// While this handle exists, the stream's gauges show that the stream delays compactions.
     _pinned: Arc<i64>,
 }
 
-/// Finds the batches in which a watcher gets one huge revision. May block.
+/// A function that returns the batches in which one watcher receives a huge revision. It may block.
 pub type BatchedRevision =
     Arc<dyn Fn(&EventSelection) -> Result<Vec<EventBatch>, Error> + Send + Sync>;
 
-/// The events of one revision, or of some history that ends with it. Cheap to share and never changed.
+/// The events of one revision, or of a slice of history that ends with that revision. The value is
+/// immutable and cheap to share.
 pub struct SharedRevision {
     revised: Arc<RevisionEvents>,
-    /// Each event, and then each run.
+    /// The cached encodings: one for each event, followed by one for each run of events.
     encoded: Arc<[Encoded]>,
     by_key: OnceLock<Box<[u32]>>,
     was_searched: AtomicBool,
     bytes: usize,
-    /// Must be awaited before a frame with `prev_kv` is made.
+    /// The pending read of previous key-value pairs. It must be awaited before an event is encoded
+    /// with `prev_kv`.
     pub(super) completion: Option<Completion>,
     pub(super) reservation: Option<Reservation>,
-    /// Stands in for the events.
+    /// Set instead of the events for a huge revision, which is read while it is sent.
     pub(super) unread: Option<Unread>,
 }
 
-/// Without and with the previous key-value pairs.
+/// The encodings without and with the previous key-value pairs.
 type Encoded = [OnceLock<Bytes>; 2];
 
 impl SharedRevision {
@@ -74,7 +80,8 @@ impl SharedRevision {
         }
     }
 
-    /// The same events and their encoded form, for a stream that counts their memory itself.
+    /// Returns a copy that shares the events and their encodings but has no reservation, for a
+    /// stream that reserves the memory itself.
     pub(super) fn shared(&self) -> Self {
         debug_assert!(self.completion.is_none() && self.unread.is_none(), "they are complete");
         SharedRevision {
@@ -89,9 +96,11 @@ impl SharedRevision {
         }
     }
 
-    /// A huge revision, which each watcher of one stream reads while it is sent.
+    /// Creates a placeholder for a huge revision, which each watcher of one stream reads from the
+    /// store while it is sent.
     pub(super) fn unread(revision: i64, batches: BatchedRevision, gauges: &WatchGauges) -> Self {
-        // A stream may have several in its queue. The gauge shows the oldest until the last is sent.
+        // A stream may have several huge revisions in its queue. The gauge shows the oldest of them
+        // until the last has been sent.
         let mut shown = gauges.pinned.lock();
         let older = shown.upgrade().filter(|pinned| **pinned < revision);
         let pinned = older.unwrap_or_else(|| Arc::new(revision - 1));
@@ -100,7 +109,8 @@ impl SharedRevision {
         Self { unread, ..Self::new(Arc::new(RevisionEvents { revision, events: Vec::new() })) }
     }
 
-    /// No event is later, and its watchers lack none up to here.
+    /// The revision up to which these events are complete for their watchers. No event has a later
+    /// revision.
     pub(crate) fn revision(&self) -> i64 {
         self.revised.revision
     }
@@ -122,7 +132,8 @@ impl SharedRevision {
         self.encode(event_index as usize, &[event_index], prev_kv)
     }
 
-    /// The encoded events of a watcher from revision `from` on, and their number.
+    /// Returns the encoded events that a watcher selects from revision `from` on, and the number of
+    /// these events.
     pub(super) fn frames(&self, interest: &Interest, from: i64) -> (Vec<Bytes>, usize) {
         let count = self.revised.events.len();
         let wanted = self.select(interest, from);
@@ -138,7 +149,8 @@ impl SharedRevision {
         (frames, wanted.len())
     }
 
-    /// The numbers of a watcher's events from revision `from` on, ascending.
+    /// Returns the indexes of the events that a watcher selects from revision `from` on, in
+    /// ascending order.
     pub(super) fn select(&self, interest: &Interest, from: i64) -> Vec<u32> {
         let all = 0..self.revised.events.len() as u32;
         let is_wanted = |index: &u32| {
@@ -146,7 +158,7 @@ impl SharedRevision {
             event.kv.mod_revision >= from && interest.filter.passes(event.kind)
         };
         let key = |index: &u32| &self.event(*index).kv.key[..];
-        // Sorting pays only when a second watcher comes.
+        // The first watcher scans linearly, because sorting pays off only for a second watcher.
         if all.len() <= UNSORTED_MAX || !self.was_searched.swap(true, Relaxed) {
             return all.filter(|it| is_wanted(it) && interest.range.contains(key(it))).collect();
         }
@@ -182,12 +194,12 @@ impl SharedRevision {
     }
 }
 
-/// The number of runs in so many events. A single event at the end is none.
+/// Returns the number of runs in `events` events. A single event at the end does not form a run.
 fn runs(events: usize) -> usize {
     events.saturating_sub(1).div_ceil(RUN)
 }
 
-/// Events as field 11 of a `WatchResponse`.
+/// Encodes events as field 11 of a `WatchResponse`.
 pub(super) fn encode_events(events: &[Event]) -> Bytes {
     let mut bytes = Vec::with_capacity(message::encoded_len_repeated(EVENTS_FIELD, events));
     message::encode_repeated(EVENTS_FIELD, events, &mut bytes);
@@ -203,7 +215,8 @@ pub(super) fn pair_bytes(kv: &KeyValue) -> usize {
     kv.key.len() + kv.value.len()
 }
 
-/// Rough memory of so many shared events with so many bytes, their encoded form included.
+/// Estimates the memory of `events` shared events whose keys and values have `bytes` bytes,
+/// including their encoded form.
 pub(super) fn memory(events: usize, bytes: usize) -> usize {
     2 * bytes + events * (size_of::<FeedEvent>() + 2 * size_of::<Encoded>())
 }

@@ -1,10 +1,11 @@
-//! The hub: one task that follows the feed and routes each revision to the streams that want it. It
-//! owns the live watchers and the revision up to which all of them were served. It never waits for a
-//! stream: a watcher leaves at the first event for which its queue has no room. A huge revision takes
-//! no room, because its watchers read it from the store while they send it.
+//! The hub: one task that follows the feed of applied revisions and routes each revision to the
+//! streams that watch it. The hub owns the live watchers and the revision up to which all of them
+//! were served. It never waits for a stream: a watcher leaves the hub at the first event for which
+//! its stream's queue has no room. A huge revision takes no room in a queue, because its watchers
+//! read it from the store while they send it.
 //!
-//! A stream learns everything from the hub through one queue, in the order in which it happened. So a
-//! progress response cannot overtake an event.
+//! A stream receives everything from the hub through one ordered queue, so a progress response
+//! cannot overtake an event.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,20 +27,21 @@ use super::{
 use crate::clients::blocking::BlockingPool;
 use crate::clients::budget::{Budget, CHUNK, ConnectionBudget};
 
-/// Requests that the hub handles before it looks at the feed again.
+/// The number of requests that the hub handles before it checks the feed again.
 const REQUESTS_PER_SLICE: usize = 256;
-/// Deliveries after which the hub lets other tasks run.
+/// The number of deliveries after which the hub yields to other tasks.
 const DELIVERIES_PER_SLICE: usize = 2048;
 
 /// The state of the hub's task.
 pub struct Hub<S> {
     source: S,
-    /// Holds the revisions that wait in queues.
+    /// The budget to which the revisions in the streams' queues are charged.
     connection_budget: Arc<ConnectionBudget>,
-    /// Apart from the reads of history, so that live events wait for no lagging watcher.
+    /// The threads for the hub's own reads. They are separate from the threads that read history,
+    /// so that live events never wait for a lagging watcher.
     readers: BlockingPool,
     inbox: mpsc::UnboundedReceiver<(StreamId, HubRequest)>,
-    /// Every revision up to this one has been routed.
+    /// The revision up to which the hub has routed all events.
     position: i64,
     /// Keeps compactions from removing what is not routed yet.
     pin: Option<RevisionPin>,
@@ -53,8 +55,8 @@ pub struct Hub<S> {
 struct Subscriber {
     queue: Queue,
     watchers: IdMap<Interest>,
-    /// Only a client that has asked for progress waits for it after its reads. Another one may read
-    /// again because of each notification.
+    /// Whether the client has ever sent a progress request. Only such a client waits for progress
+    /// after its reads. Any other client might react to each notification with another read.
     asks_for_progress: bool,
 }
 
@@ -91,12 +93,12 @@ impl<S: WatchSource> Hub<S> {
         (hub, handle)
     }
 
-    /// Counts the events in the queues in this budget.
+    /// Charges the events in the streams' queues to `budget`.
     pub(crate) fn counting_in(self, budget: &Arc<Budget>) -> Self {
         Self { connection_budget: ConnectionBudget::new(budget, None), ..self }
     }
 
-    /// Sends progress notifications after these reads.
+    /// Makes the hub send progress notifications after the reads that `reads` reports.
     pub(crate) fn following(mut self, reads: &ReadNotices) -> Self {
         self.listeners.notices = reads.for_hub(Arc::clone(&self.stats.listeners));
         self
@@ -107,7 +109,8 @@ impl<S: WatchSource> Hub<S> {
     pub async fn run(mut self) {
         let mut feed = self.source.feed();
         loop {
-            // Without watchers, a write wakes nobody here.
+            // While there are no watchers, the hub does not follow the feed, so a write does not
+            // wake it.
             let is_idle = self.router.is_empty();
             if is_idle {
                 self.pin = None;
@@ -168,13 +171,14 @@ impl<S: WatchSource> Hub<S> {
         }
     }
 
-    /// Sends the position to the watchers whose reads it has reached.
+    /// Sends a progress notification to the watchers whose clients have read a revision that the
+    /// hub has now reached.
     fn tell_listeners(&mut self) {
         for group in
             self.listeners.take_due(self.position).chunk_by(|left, right| left.0 == right.0)
         {
             let Some(Subscriber { queue, .. }) = self.streams.get(&group[0].0) else { continue };
-            // What nobody has asked for must not fill the queue of a slow stream.
+            // Unsolicited notifications must not fill the queue of a slow stream.
             if queue.fill.len.load(Relaxed) <= self.tuning.queue_len / 8 {
                 let origin = ProgressOrigin::Read(group.iter().map(|(_, key)| *key).collect());
                 queue.push(Delivery::Progress(self.position, origin));
@@ -182,7 +186,8 @@ impl<S: WatchSource> Hub<S> {
         }
     }
 
-    /// Adds watchers, and gives them from the feed what the hub has routed since they asked.
+    /// Adds watchers to the hub. The revisions that the hub has routed since their request are
+    /// delivered to them from the feed.
     fn join(&mut self, stream: StreamId, interests: Vec<Interest>) {
         let Some(subscriber) = self.streams.get_mut(&stream) else { return };
         subscriber
@@ -243,7 +248,8 @@ impl<S: WatchSource> Hub<S> {
                 None => self.read_history().await,
             };
             let Some((last, batches)) = read else {
-                // A snapshot has replaced the history, or the store fails.
+                // A snapshot has replaced the history, or the store has failed. All watchers leave
+                // the hub and read history themselves.
                 for stream in Vec::from_iter(self.streams.keys().copied()) {
                     self.drop_behind(stream, self.watchers_of(stream), self.position + 1);
                 }
@@ -267,8 +273,9 @@ impl<S: WatchSource> Hub<S> {
         }
     }
 
-    /// After a snapshot or a huge revision, the feed lacks the next one. One read then serves all
-    /// watchers. Returns its last revision and the events that are still to be routed; `None` if it fails.
+    /// Reads the next revisions from the store when the feed lacks them, which happens after a
+    /// snapshot or a huge revision. One read serves all watchers. Returns the last revision that
+    /// was read and the events that remain to be routed, or `None` if the read fails.
     async fn read_history(&mut self) -> Option<(i64, Vec<Arc<RevisionEvents>>)> {
         let source = self.source.clone();
         let router = std::mem::take(&mut self.router);
@@ -286,7 +293,8 @@ impl<S: WatchSource> Hub<S> {
         Some((from, Vec::new()))
     }
 
-    /// Passes a huge revision to the watchers whose ranges it has changed, without reading its events.
+    /// Passes a huge revision to the watchers whose ranges it has changed, without reading its
+    /// events.
     async fn route_unread(&self, revision: i64) -> Option<()> {
         let batches = self.source.pinned_batches(revision).ok()?;
         let interests = self.streams.values().flat_map(|it| it.watchers.values());
@@ -297,7 +305,8 @@ impl<S: WatchSource> Hub<S> {
             ranges
         };
         let changed = self.readers.run(find).await.ok()?;
-        // Each takes the time of a long write, so they cannot fill the memory of a queue that is full.
+        // The queue limit is ignored here. Each huge revision takes a long time to write, so these
+        // placeholders cannot use much memory even in a full queue.
         for Subscriber { queue, watchers, .. } in self.streams.values() {
             let own = watchers.values().filter(|it| it.next <= revision);
             let own = own.filter(|it| changed.contains(&it.range));
@@ -317,7 +326,7 @@ impl<S: WatchSource> Hub<S> {
         let Tuning { queue_len, queue_bytes, slice_bytes, .. } = self.tuning;
         let mut sharing =
             Sharing::new(&self.source, &self.connection_budget, &self.readers, revised, routes);
-        // A small event still fits behind a large one.
+        // A small delivery is accepted even if a large one has already filled the queue.
         let is_small = |bytes: usize| bytes * queue_len <= queue_bytes / 2;
         let mut overflowed = Vec::new();
         for group in routes.watchers.chunk_by(|left, right| left.stream == right.stream) {
@@ -335,7 +344,8 @@ impl<S: WatchSource> Hub<S> {
                 let load = Load { events: routes.iter().map(|route| route.events).sum(), bytes };
                 let queued = queue.fill.bytes.load(Relaxed);
                 let fits = queued == 0 || queued + bytes <= queue_bytes || is_small(bytes);
-                // Without room, a stream that is not prompt keeps a position instead of events.
+                // If the budget has no room, a stream with more than a chunk queued gets no more
+                // events. Its watchers keep only their position and read history later.
                 if fits && (has_room || queued + bytes <= CHUNK) {
                     queue.push(Delivery::Events(events, keys_of(routes), load));
                 } else if memory(events.len(), bytes) > memory(0, 2 * slice_bytes)
@@ -365,7 +375,8 @@ impl<S: WatchSource> Hub<S> {
         self.streams.get(&stream).into_iter().flat_map(|it| it.watchers.keys().copied()).collect()
     }
 
-    /// Sends watchers to history, which they need from revision `from` on.
+    /// Removes watchers from the hub, and notifies their stream that they must read history from
+    /// revision `from` on.
     fn drop_behind(&mut self, stream: StreamId, watcher_keys: Vec<WatcherKey>, from: i64) {
         watcher_keys.iter().for_each(|watcher_key| self.remove(stream, *watcher_key));
         if let Some(subscriber) = self.streams.get(&stream).filter(|_| !watcher_keys.is_empty()) {

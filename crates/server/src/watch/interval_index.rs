@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use bytes::Bytes;
 
-/// The keys that a watcher wants, as a range that cannot be empty.
+/// The non-empty range of keys that a watcher watches.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyRange {
     start: Bytes,
@@ -16,11 +16,11 @@ pub struct KeyRange {
 /// Where a range ends.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum RangeEnd {
-    /// Only the start key itself.
+    /// The range contains only its start key.
     Point,
     /// The range ends before this key.
     Before(Bytes),
-    /// No upper end.
+    /// The range has no upper end.
     Open,
 }
 
@@ -49,7 +49,7 @@ impl KeyRange {
         Some(KeyRange { start, end })
     }
 
-    /// Its key and range end, as in a request.
+    /// Returns the `key` and `range_end` fields that describe this range in a request.
     pub(crate) fn fields(&self) -> (Bytes, Bytes) {
         let end = match &self.end {
             RangeEnd::Point => Bytes::new(),
@@ -72,7 +72,7 @@ impl KeyRange {
     }
 }
 
-/// Entries, found by the keys that they watch.
+/// An index from key ranges to entries, which finds the entries whose range contains a key.
 ///
 /// Watchers of the same range share one node, so a thousand watchers of one prefix cost one
 /// comparison. A lookup costs O(log ranges + hits), a change O(log ranges + watchers of that
@@ -172,7 +172,8 @@ struct RangeTree<T> {
 struct TreeNode<T> {
     range: KeyRange,
     highest_end: RangeEnd,
-    /// At least as high as the children's priorities. Random priorities keep the tree balanced.
+    /// The treap priority, which is at least as high as the children's priorities. Random
+    /// priorities keep the tree balanced.
     priority: u64,
     left: Option<usize>,
     right: Option<usize>,

@@ -1,5 +1,5 @@
-//! The hub's table of the live watchers that want progress notifications, and of the reads that they have
-//! not been told yet.
+//! The hub's table of the live watchers that receive progress notifications, and of the reads for
+//! which no notification has been sent yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,14 +12,15 @@ use super::read_notices::{Notice, READS_MAX, Topic};
 use super::watchers::Interest;
 use super::{StreamId, WatcherKey};
 
-/// The pause of a topic after it was told, for each of its watchers. It limits a topic to 10,000 notifications
-/// a second, however many reads and watchers it has, and delays no other topic.
+/// After the watchers of a topic were notified, the topic pauses for this long per watcher. This
+/// limits a topic to 10,000 notifications a second, however many reads and watchers it has, and
+/// delays no other topic.
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(100);
 
 type Listener = (StreamId, WatcherKey);
 
-/// The lowest and the highest revision at which a topic was read. With only the highest, a member that is
-/// always a little behind would never tell anything.
+/// The lowest and the highest revision of a topic's reads that still await a notification. If only
+/// the highest were kept, a member that always lags a little would never send a notification.
 struct Untold {
     lowest: i64,
     highest: i64,
@@ -35,17 +36,17 @@ struct Audience {
 pub(super) struct Listeners {
     by_topic: BTreeMap<Topic, Audience>,
     topics: BTreeMap<Listener, [Topic; 2]>,
-    /// Has only topics that are in `by_topic`.
+    /// The reads that await a notification. Every topic here is also in `by_topic`.
     untold: BTreeMap<Topic, Untold>,
-    /// The end of the first pause that holds a read back.
+    /// The earliest end of a pause that delays a notification.
     next_due: Option<Instant>,
     pub(super) notices: Option<mpsc::Receiver<Notice>>,
-    /// Taken from `notices`, and not looked at yet.
+    /// The notices that were received from `notices` and have not been processed yet.
     arrived: Vec<Notice>,
 }
 
 impl Listeners {
-    /// Adds a watcher if it wants notifications.
+    /// Adds a watcher if it has requested progress notifications.
     pub(super) fn add(&mut self, stream: StreamId, interest: &Interest) {
         interest
             .topics
@@ -81,7 +82,8 @@ impl Listeners {
         }
     }
 
-    /// Takes the watchers whose reads the hub has reached at `position`, in order.
+    /// Returns the sorted watchers that are due for a notification, because the hub's `position`
+    /// has reached a read of their topic.
     pub(super) fn take_due(&mut self, position: i64) -> Vec<Listener> {
         while let Some((topic, revision)) = self.arrived.pop() {
             self.note_read(topic, revision);
@@ -109,8 +111,9 @@ impl Listeners {
         due
     }
 
-    /// Waits for reads, or for the end of a pause that holds reads back. Only [`Self::take_due`] looks at
-    /// the reads, so that the hub can first add the watchers that were created before them. Cancel safe.
+    /// Waits for new reads, or for the end of a pause that delays a notification. The reads are
+    /// processed only by [`Self::take_due`], so that the hub can first add the watchers that were
+    /// created before those reads. This method is cancel safe.
     pub(super) async fn changed(&mut self) {
         let Some(notices) = &mut self.notices else { return std::future::pending().await };
         tokio::select! {

@@ -1,11 +1,13 @@
 //! Watches: from the feed of applied revisions to the streams of clients.
 //!
-//! One task, the `hub`, follows the feed and puts each revision into the queue of every stream that has
-//! a watcher for it. If that queue is full, the watcher leaves the hub, reads history until it has caught
-//! up, and joins again. Its position is a single number, the first revision that it has not sent.
+//! One task, the `hub`, follows the feed and puts each revision into the queue of every stream that
+//! has a watcher for it. If that queue is full, the watcher leaves the hub, reads history until it
+//! has caught up, and joins again. Its position is a single number, the first revision that it has
+//! not sent.
 //!
-//! Live events and history both come as a [`SharedRevision`], which is complete up to its revision. Only
-//! that revision goes into the header of a response, so a client that resumes after it misses nothing.
+//! Live events and history both come as a [`SharedRevision`], which is complete up to its revision.
+//! Only that revision goes into the header of a response, so a client that resumes after it misses
+//! nothing.
 //!
 //! The hub waits for no stream, and each stream waits only for its own client, so no client can
 //! slow down another. Watches only read; they propose nothing.
@@ -46,21 +48,24 @@ use std::hash::{BuildHasherDefault, Hasher};
 /// Limits of queues and reads. Tests use tiny ones.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
-    /// Most deliveries in the queue of one stream; the watchers of one more leave the hub.
+    /// The maximum number of deliveries in the queue of one stream. The watchers of any further
+    /// delivery leave the hub.
     pub queue_len: usize,
-    /// Most bytes of events in the queue of one stream; the watchers of more leave the hub. All
-    /// streams that wait for a revision share its bytes in memory. Small deliveries may add half of it.
+    /// The maximum size of the events in the queue of one stream. Watchers whose events do not fit
+    /// leave the hub. All streams that have a revision queued share its memory. Small deliveries
+    /// may exceed this limit by half. Unit: bytes.
     pub queue_bytes: usize,
     /// How far behind the hub a watcher may be and still join it. The watcher gets the revisions in
     /// between from the feed. Unit: revisions.
     pub join_gap: i64,
-    /// Most history in one read. Unit: revisions.
+    /// The maximum number of revisions in one read of history.
     pub slice_revisions: usize,
-    /// Most history in one read. Unit: bytes.
+    /// The maximum size of one read of history. Unit: bytes.
     pub slice_bytes: usize,
-    /// Most events that one read of history selects, for all watchers together.
+    /// The maximum number of events that one read of history selects, for all watchers together.
     pub slice_events: usize,
-    /// Most reads of one kind at a time, for all streams together; other reads wait.
+    /// The maximum number of concurrent reads of one kind, for all streams together. Further reads
+    /// wait.
     pub slice_reads_max: usize,
 }
 
@@ -70,7 +75,7 @@ impl Default for Tuning {
             queue_len: 512,
             queue_bytes: 16 << 20,
             join_gap: 1000,
-            // etcd puts at most 1000 into a response.
+            // etcd puts at most 1000 revisions into a response.
             slice_revisions: 960,
             slice_bytes: 2 << 20,
             slice_events: 16 * 1024,

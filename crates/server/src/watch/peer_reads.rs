@@ -1,5 +1,5 @@
-//! Tells the other members which keys were read here, and hears the same from them, for the progress
-//! after reads.
+//! Reports the keys that were read on this member to the other members, and receives their reports.
+//! The reports trigger progress notifications after reads (see `read_notices`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,17 +17,17 @@ use tonic::{Request, Response, Status};
 use super::read_notices::{READS_MAX, ReadNotices};
 use crate::app::App;
 
-/// Reads that follow another within this time are collected.
+/// The pause after forwarding reads, during which further reads are batched.
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// The pause after a call to a member that has no watcher with `progress_notify`.
 const PAUSE_WITHOUT_LISTENERS: Duration = Duration::from_millis(20);
 
-/// The pause after a failed call. Each call to an etcd fails.
+/// The pause after a failed RPC. Every such RPC to an etcd member fails.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
-/// Copies the reads into one queue for each other member, so that a silent one delays nobody else. Runs
-/// until the future is dropped.
+/// Copies the reads into one queue for each other member, so that an unresponsive member delays no
+/// other member. Runs until the future is dropped.
 pub(crate) async fn run(app: App, notices: Arc<ReadNotices>) {
     let Some(mut noted) = notices.for_peers() else { return };
     let own = app.node.status().member_id;
@@ -36,7 +36,8 @@ pub(crate) async fn run(app: App, notices: Arc<ReadNotices>) {
     let mut reads: Vec<KeyRead> = Vec::new();
     let mut passed_on = BTreeSet::new();
     while noted.recv_many(&mut reads, READS_MAX).await > 0 {
-        // Without writes, each key is passed on once.
+        // Each key is forwarded only once per revision, so repeated reads without writes cause no
+        // traffic.
         reads.retain(|read| passed_on.insert((read.revision, read.key_hash)));
         while passed_on.len() > READS_MAX {
             passed_on.pop_first();
@@ -59,7 +60,8 @@ pub(crate) async fn run(app: App, notices: Arc<ReadNotices>) {
     }
 }
 
-/// Tells one member, until its queue is closed. The connection notices if the member falls silent.
+/// Sends the queued reads to one member until the queue is closed. The RPC needs no timeout,
+/// because the connection detects an unresponsive member.
 async fn tell(node: Node, member: u64, mut queue: mpsc::Receiver<KeyRead>) {
     let mut client = WatchesClient::new(node.peer_channel(member));
     loop {
@@ -78,7 +80,7 @@ async fn tell(node: Node, member: u64, mut queue: mpsc::Receiver<KeyRead>) {
     }
 }
 
-/// Serves the other members.
+/// Receives the reads that other members report.
 pub(crate) struct WatchesService {
     node: Node,
     notices: Arc<ReadNotices>,

@@ -1,10 +1,12 @@
-//! Progress after reads: a watcher with `progress_notify` learns at once the revision that its client has
-//! just read. kube-apiserver waits for that before it answers a consistent list from its cache, and asks
-//! for it only every 100 ms. This module passes the news of a read to the watch hub and to the other members.
+//! Progress notifications after reads: a watcher with `progress_notify` is notified immediately of
+//! the revision that its client has just read. kube-apiserver waits for that notification before it
+//! serves a consistent list from its cache, and requests progress only every 100 ms. This module
+//! reports each read to the watch hub and to the other members.
 //!
-//! A member cannot know which watchers belong to the client of a read, so it takes those with the same
-//! [`Topic`]. A wrong guess costs one notification that is true, and a missed read makes the client wait
-//! until it asks. So each queue on the way drops what does not fit.
+//! A member cannot determine which watchers belong to the client of a read, so it notifies the
+//! watchers with the same [`Topic`]. A wrong match costs one needless but correct notification, and
+//! a missed read makes the client wait until its next progress request. Every queue on the way may
+//! therefore drop the reads that do not fit.
 
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,14 +19,15 @@ use tokio::sync::mpsc;
 use crate::clients::budget::ConnectionBudget;
 use crate::clients::call::Call;
 
-/// Most reads in a queue.
+/// The maximum number of reads in a queue.
 pub(crate) const READS_MAX: usize = 1024;
 
-/// What a read and a watcher can have in common.
+/// A property by which a read is matched with the watchers of the same client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Topic {
     Connection(usize),
-    /// A hash of the first key. A client with several endpoints has no other mark on all members.
+    /// A hash of the first key of the range. For a client with several endpoints, nothing else is
+    /// the same on all members.
     Key(u32),
 }
 
@@ -38,13 +41,15 @@ impl Topic {
     }
 }
 
-/// kube-apiserver reads `/registry/pods` and watches from `/registry/pods/` on.
+/// Hashes a key without its trailing slash, because kube-apiserver reads `/registry/pods` but
+/// watches the prefix `/registry/pods/`.
 fn key_hash(key: &[u8]) -> u32 {
     crc32c::crc32c(key.strip_suffix(b"/").unwrap_or(key))
 }
 
-/// Whether a range begins inside a prefix and goes to its end. Nobody waits for progress after such a page,
-/// and the tests of Kubernetes expect that its cache stays where it is.
+/// Whether a range starts inside a prefix and extends to its end, as the later pages of a paginated
+/// list do. No client waits for progress after such a page, and Kubernetes' tests expect that the
+/// page does not advance the watch cache.
 pub(crate) fn is_further_page(RangeRequest { key, range_end, .. }: &RangeRequest) -> bool {
     let Some((last, start)) = range_end.split_last() else { return false };
     let inside = key.strip_prefix(start);
@@ -58,7 +63,8 @@ pub(crate) type Notice = (Topic, i64);
 pub(crate) struct ReadNotices {
     /// The feature gate ProgressAfterReads.
     is_enabled: bool,
-    /// With the number of the watchers that want notifications.
+    /// The sender of the hub's queue, and the number of watchers that receive progress
+    /// notifications.
     to_hub: OnceLock<(mpsc::Sender<Notice>, Arc<AtomicI64>)>,
     to_peers: OnceLock<mpsc::Sender<KeyRead>>,
 }
@@ -68,20 +74,22 @@ impl ReadNotices {
         ReadNotices { is_enabled, ..ReadNotices::default() }
     }
 
-    /// The hub's queue, which gets notices while `listeners` is above 0. `None` if the feature is off.
+    /// The hub's queue, which gets notices while `listeners` is above 0. `None` if the feature is
+    /// off.
     pub(crate) fn for_hub(&self, listeners: Arc<AtomicI64>) -> Option<mpsc::Receiver<Notice>> {
         let (sender, receiver) = mpsc::channel(READS_MAX);
         (self.is_enabled && self.to_hub.set((sender, listeners)).is_ok()).then_some(receiver)
     }
 
-    /// The queue of the reads that other members should hear of. `None` if the feature is off.
+    /// Returns the queue of the reads to report to other members, or `None` if the feature is off.
     pub(crate) fn for_peers(&self) -> Option<mpsc::Receiver<KeyRead>> {
         let (sender, receiver) = mpsc::channel(READS_MAX);
         (self.is_enabled && self.to_peers.set(sender).is_ok()).then_some(receiver)
     }
 
-    /// Notes that a call has read at `revision`. With a `key`, this also reaches the watchers from that key
-    /// on, whichever connection and member they have. Never waits.
+    /// Records that a call has read at `revision`, so that the watchers on its connection are
+    /// notified. With a `key`, the watchers whose range starts at that key are notified too, on any
+    /// connection and any member. This never waits.
     pub(crate) fn note(&self, call: &Call, key: Option<&[u8]>, revision: i64) {
         self.tell_hub(Topic::of_connection(&call.connection_budget), revision);
         let Some((key, to_peers)) = key.zip(self.to_peers.get()) else { return };
@@ -90,7 +98,8 @@ impl ReadNotices {
         to_peers.try_send(KeyRead { key_hash, revision }).ok();
     }
 
-    /// Notes the reads of another member. Returns whether any watcher here wants notifications.
+    /// Records the reads that another member has reported. Returns whether any watcher on this
+    /// member receives progress notifications.
     pub(crate) fn note_of_peer(&self, reads: &[KeyRead]) -> bool {
         reads.iter().for_each(|read| self.tell_hub(Topic::Key(read.key_hash), read.revision));
         self.listening_hub().is_some()

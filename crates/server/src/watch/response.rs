@@ -23,7 +23,8 @@ const BATCH_BYTES: usize = 32 * 1024;
 pub struct WatchReply {
     /// All fields but the events.
     pub head: WatchResponse,
-    /// The events as encoded field 11. In a long response, one item can have several.
+    /// The events, already encoded as field 11. In a long response, one buffer can hold several
+    /// events.
     pub events: Vec<Bytes>,
 }
 
@@ -92,7 +93,8 @@ impl WatchReply {
     }
 }
 
-/// The length of the first events that stay below `room` together. `needs_one` takes the first in any case.
+/// Returns the length of the longest prefix of whole encoded events that is shorter than `room`.
+/// With `needs_one`, the first event is always included.
 fn fitting(events: &[u8], room: usize, needs_one: bool) -> usize {
     let mut len = 0;
     while let Some(mut rest) = events.get(len + 1..) {

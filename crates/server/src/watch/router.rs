@@ -8,7 +8,8 @@ use super::event::{memory, pair_bytes};
 use super::watchers::{EventFilter, Interest};
 use super::{IntervalIndex, StreamId, WatcherKey};
 
-/// A previous value that is only on disk may be as long as a request. Unit: bytes.
+/// The assumed size of a previous value that is only on disk, which may be as large as a whole
+/// request. Unit: bytes.
 const UNREAD_WEIGHT: usize = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,25 +35,25 @@ pub(super) struct Router(IntervalIndex<Entry>);
 
 #[derive(Default)]
 pub(super) struct Routes {
-    /// In the order of streams and watchers.
+    /// The routes, sorted by stream and then by watcher.
     pub(super) watchers: Vec<Route>,
-    /// The events that lack a previous key-value pair that somebody wants.
+    /// The indexes of the events that lack a previous key-value pair that some watcher needs.
     pub(super) incomplete: Vec<usize>,
-    /// The weight of all events.
+    /// The estimated memory of all events of the revision. Unit: bytes.
     pub(super) weight: usize,
 }
 
-/// What one watcher gets of a revision.
+/// The part of a revision that one watcher receives.
 #[derive(Clone, Copy)]
 pub(super) struct Route {
     pub(super) stream: StreamId,
     pub(super) watcher_key: WatcherKey,
     pub(super) events: usize,
-    /// The memory of these events, as far as it can be guessed without reading any. Unit: bytes.
+    /// The memory of the watcher's events, estimated without reading from the store. Unit: bytes.
     pub(super) weight: usize,
 }
 
-/// The events of one kind in one range.
+/// The totals of the events of one type in one range.
 #[derive(Clone, Copy, Default)]
 struct Sum {
     events: usize,

@@ -1,5 +1,6 @@
-//! Decides what the queue of each stream keeps of a revision. Streams share the whole revision, unless
-//! they want only a small part of it: a stream is not charged for the values of others.
+//! Decides what the queue of each stream keeps of a revision. Streams share the whole revision,
+//! unless they watch only a small part of it. That part is then copied, so that a stream is not
+//! charged for the values of other streams.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,22 +17,25 @@ use crate::clients::blocking::BlockingPool;
 use crate::clients::budget::{CHUNK, ConnectionBudget, Use};
 use crate::clients::job::Job;
 
-/// A part is copied only if that saves this much, and half of the whole. Unit: bytes.
+/// A part of a revision is copied only if the copy is smaller than half of the revision, with this
+/// margin. Unit: bytes.
 const SAVED_MIN: usize = 4096;
-/// The hub copies no part with more events, because all other streams wait meanwhile.
+/// The maximum number of events in a part that the hub copies, because all other streams wait
+/// during the copy.
 const COPIED_MAX: usize = 1024;
 
 /// Events that are counted in the budget.
 #[derive(Clone)]
 pub(super) struct Counted {
     pub(super) events: Arc<SharedRevision>,
-    /// With the previous pairs that are still being read.
+    /// The size of the events, including the previous pairs that are still being read.
     pub(super) bytes: usize,
-    /// If not, the events may be queued only if they are at most a [`CHUNK`].
+    /// Whether the budget has room for the events. If not, they may be queued only if they are no
+    /// larger than a [`CHUNK`].
     pub(super) has_room: bool,
 }
 
-/// One revision on its way into the queues.
+/// Distributes one revision to the queues of the streams.
 pub(super) struct Sharing<'a, S> {
     source: &'a S,
     connection_budget: &'a Arc<ConnectionBudget>,
@@ -39,9 +43,10 @@ pub(super) struct Sharing<'a, S> {
     revised: &'a Arc<RevisionEvents>,
     routes: &'a Routes,
     whole: Option<Counted>,
-    /// Only finds the events of the parts.
+    /// A view of the whole revision that is used only to select the events of the parts.
     searched: Option<SharedRevision>,
-    /// Streams with the same watchers share a part.
+    /// The copied parts, keyed by their watchers' ranges and options. Streams with equal watchers
+    /// share a part.
     parts: BTreeMap<Vec<(KeyRange, EventFilter, bool)>, Counted>,
 }
 
@@ -66,7 +71,8 @@ impl<'a, S: WatchSource> Sharing<'a, S> {
         }
     }
 
-    /// The events for the routes of one stream, which has these watchers.
+    /// Returns the events to queue for one stream. `group` holds the routes of that stream, and
+    /// `watchers` its watchers.
     pub(super) fn events_for(&mut self, group: &[Route], watchers: &IdMap<Interest>) -> Counted {
         let heaviest = group.iter().map(|route| route.weight).max().unwrap_or(0);
         if 2 * heaviest + SAVED_MIN < self.routes.weight
@@ -81,7 +87,8 @@ impl<'a, S: WatchSource> Sharing<'a, S> {
         self.whole.insert(whole).clone()
     }
 
-    /// `None` if the watchers want too many events together.
+    /// Copies the events that the watchers in `group` select. Returns `None` if they select too
+    /// many events together.
     fn part(&mut self, group: &[Route], watchers: &IdMap<Interest>) -> Option<Counted> {
         let interests = group.iter().filter_map(|route| watchers.get(&route.watcher_key));
         let distinct = BTreeMap::from_iter(
@@ -118,8 +125,8 @@ impl<'a, S: WatchSource> Sharing<'a, S> {
         Some(part)
     }
 
-    /// Counts the memory of events, and begins to read the previous pairs that they lack, before a
-    /// compaction takes them.
+    /// Charges the events to the budget, and starts reading the previous pairs that they lack
+    /// before a compaction can remove those pairs.
     fn count(&self, revised: Arc<RevisionEvents>, incomplete: &[usize]) -> Counted {
         let changes =
             incomplete.iter().map(|at| (revised.events[*at].kv.key.clone(), revised.revision));
@@ -129,10 +136,11 @@ impl<'a, S: WatchSource> Sharing<'a, S> {
         let bytes = shared.bytes() + previous.iter().flat_map(|it| &it.sizes).sum::<usize>();
         let memory = memory(count, bytes);
         let mut reservation = self.connection_budget.reserve_for(Use::Response, true);
-        // The first events also stand for the slots of all watchers in their queues.
+        // The first reservation of a revision also covers the queue entries of all its watchers.
         let is_first = self.whole.is_none() && self.parts.is_empty();
         reservation.set(memory + if is_first { size_of_val(&self.routes.watchers[..]) } else { 0 });
-        // The budget admits one response of any size, but a revision can also be sent in batches.
+        // The budget admits a single response of any size. That exception is not used here, because
+        // a large revision can be sent in batches instead.
         let has_room =
             reservation.is_within_limits() && memory <= self.connection_budget.budget.bytes / 2;
         shared.reservation = Some(reservation);

@@ -1,5 +1,5 @@
-//! The slices of history that were read last. After the loss of a member, many clients resume the same
-//! watch at the same revision, and one read and one encoding serve them all.
+//! The slices of history that were read last. After the loss of a member, many clients resume the
+//! same watch at the same revision, and one read and one encoding serve them all.
 
 use std::collections::VecDeque;
 
@@ -9,17 +9,18 @@ use super::event::memory;
 use super::watchers::{EventFilter, Interest};
 use super::{KeyRange, SharedRevision};
 
-/// Fewer events are read again as quickly as they are found here.
+/// A slice with fewer events is not cached, because reading it again is as fast as a lookup.
 const EVENTS_MIN: usize = 64;
-/// Unit: bytes.
+/// The maximum memory of all cached slices. Unit: bytes.
 const MEMORY_MAX: usize = 4 << 20;
-/// Streams with more watchers are rarely alike.
+/// A slice for more watchers is not cached, because streams with that many watchers are rarely
+/// equal.
 const WATCHERS_MAX: usize = 16;
 
-/// All that the events of a slice depend on.
+/// The cache key, which holds everything that the events of a slice depend on.
 #[derive(PartialEq, Eq)]
 pub(super) struct SliceKey {
-    /// Range, filter, `prev_kv` and first revision.
+    /// The range, filter, `prev_kv` option and first revision of each watcher.
     watchers: Vec<(KeyRange, EventFilter, bool, i64)>,
     compacted: i64,
 }
@@ -34,7 +35,7 @@ impl SliceKey {
 
 #[derive(Default)]
 pub(super) struct SliceCache {
-    /// The oldest first.
+    /// The cached slices, the oldest first.
     slices: Mutex<VecDeque<(SliceKey, SharedRevision)>>,
 }
 

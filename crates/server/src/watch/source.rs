@@ -18,33 +18,35 @@ use super::{KeyRange, Tuning};
 /// A read through the index visits all changed keys. With more of them, a scan may be cheaper.
 const CHANGED_KEYS_MAX: usize = 8192;
 
-/// The key-value pairs before some events. `None` = the key did not exist, or that is compacted.
+/// The previous key-value pairs of some events. An item is `None` if the key did not exist, or if
+/// its previous revision is compacted.
 pub(super) type Previous = Result<Vec<Option<KeyValue>>, Error>;
 
-/// Previous key-value pairs that are found, and not read yet.
+/// Previous key-value pairs that have been located but not read yet.
 pub struct PreviousValues {
-    /// About the size of each. Unit: bytes.
+    /// The approximate size of each pair. Unit: bytes.
     pub sizes: Vec<usize>,
-    /// Reads so many of them. May block.
+    /// Reads the given number of pairs, starting with the first. This may block.
     pub read: Box<dyn FnOnce(usize) -> Previous + Send>,
 }
 
-/// What the hub and the streams read.
+/// The store, as the hub and the watch streams read it.
 pub trait WatchSource: Clone + Send + Sync + 'static {
     /// Newest applied revision.
     fn revision(&self) -> i64;
 
-    /// Revision of the last compaction, -1 = never.
+    /// The revision of the last compaction, or -1 if there was none.
     fn compacted(&self) -> i64;
 
-    /// Changes when revisions are added to the feed; the value is the newest one. Closed when the
-    /// store is gone.
+    /// Returns a channel with the newest revision in the feed. The channel is closed when the store
+    /// is dropped.
     fn feed(&self) -> watch::Receiver<i64>;
 
     /// Everything in the feed after revision `after`. Does not block.
     fn recent(&self, after: i64) -> RecentRevisions;
 
-    /// Asks the feed to keep the revisions after this one, which the hub has yet to route.
+    /// Asks the feed to keep the revisions after the given revision, which the hub has yet to
+    /// route.
     fn keep_after(&self, _revision: i64) {}
 
     /// Whether the feed has all revisions from `from` on. Does not block.
@@ -52,7 +54,8 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
         false
     }
 
-    /// Keeps the revisions after this one for the methods `pinned_*`, whatever is compacted.
+    /// Protects the revisions after `revision` from compaction, so that the `pinned_*` methods can
+    /// read them.
     fn pin(&self, _revision: i64) -> Option<RevisionPin> {
         None
     }
@@ -78,7 +81,8 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
         self.batched(revision)
     }
 
-    /// False only if the revision has changed no key of the range. May block.
+    /// Whether the revision may have changed a key in the range. It returns false only if no such
+    /// key has changed. This may block.
     fn is_changed_at(&self, _range: &KeyRange, _revision: i64) -> bool {
         true
     }
@@ -90,8 +94,8 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
     /// cannot be read.
     fn changes(&self, from: i64, max_revisions: usize, max_bytes: usize) -> Result<Changes, Error>;
 
-    /// As [`Self::changes`], but events of keys that are not `wanted` may be left out, and any event
-    /// may lack its `prev_kv`.
+    /// As [`Self::changes`], but events of keys that are not `wanted` may be left out, and any
+    /// event may lack its `prev_kv`.
     ///
     /// # Errors
     /// As [`Self::changes`].
@@ -105,7 +109,8 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
         self.changes(from, max_revisions, max_bytes)
     }
 
-    /// As [`Self::changes_of`], but it may end before a huge revision, even if that is the first one.
+    /// Like [`Self::changes_of`], but the result may end before a huge revision, and is empty if
+    /// the first revision is huge.
     ///
     /// # Errors
     /// As [`Self::changes`].
@@ -118,7 +123,8 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
         self.changes_of(from, tuning.slice_revisions, tuning.slice_bytes, wanted)
     }
 
-    /// Keeps an applied revision readable in batches. May block. By default, it is read whole.
+    /// Pins an applied revision, and returns a function that reads it in batches. This may block.
+    /// The default implementation reads the whole revision at once.
     ///
     /// # Errors
     /// As [`Self::changes`].
@@ -175,7 +181,8 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
         false
     }
 
-    /// Prepares [`Self::kv_before`] for pairs of key and revision. Does not block.
+    /// Prepares to read [`Self::kv_before`] for each key and revision in `changes`. This does not
+    /// block.
     fn previous(&self, changes: Vec<(Bytes, i64)>) -> PreviousValues {
         let source = self.clone();
         let sizes = vec![0; changes.len()];
@@ -189,12 +196,12 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
     fn header(&self, revision: i64) -> ResponseHeader;
 }
 
-/// The running member.
+/// The [`WatchSource`] of the running member.
 #[derive(Clone)]
 pub(crate) struct MemberSource {
-    /// For the ids in response headers.
+    /// The Raft node, which provides the ids in response headers.
     pub(crate) node: Node,
-    /// The applied state.
+    /// The reader of the member's applied state.
     pub(crate) reader: Reader,
 }
 
@@ -299,7 +306,8 @@ impl WatchSource for MemberSource {
         let is_wanted = |event: &FeedEvent| {
             (wants_puts || event.kind == EventType::Delete) && wanted(&event.kv.key)
         };
-        // The feed costs the revisions that were missed, and the index the keys of the ranges.
+        // Reading the feed takes time in proportion to the missed revisions, and reading the index
+        // in proportion to the keys in the ranges. Choose the cheaper source.
         let missed = usize::try_from(self.revision() - from).unwrap_or(0);
         if self.is_recent(from) && !self.reader.has_few_keys(&ranges, missed / 2) {
             let Tuning { slice_revisions, slice_bytes, .. } = *tuning;

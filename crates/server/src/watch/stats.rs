@@ -11,7 +11,7 @@ pub(crate) struct WatchStats {
     streams: AtomicI64,
     watchers: AtomicI64,
     slow_watchers: AtomicI64,
-    /// Watchers that want progress notifications.
+    /// The number of watchers that receive progress notifications.
     pub(super) listeners: Arc<AtomicI64>,
     pending_events: AtomicI64,
     events_sent: AtomicU64,

@@ -1,5 +1,6 @@
-//! What passes between the hub and a stream. Nobody waits for room in these queues, because a parked
-//! stream would keep its place. The hub limits the events, and the stream its unanswered requests.
+//! The messages and queues between the hub and a stream. The queues are unbounded, because a stream
+//! that is blocked by flow control would keep its place among the senders that wait for room.
+//! Instead, the hub limits the queued events, and the stream limits its unanswered requests.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,18 +15,22 @@ use super::{SharedRevision, StreamId, Tuning, WatchStats, WatcherKey};
 use crate::clients::blocking::BlockingPool;
 use crate::clients::call::WatchGauges;
 
-/// With so many unanswered requests to the hub, a stream reads none from its client.
+/// A stream stops reading requests from its client while this many of its requests to the hub are
+/// unanswered.
 const UNANSWERED_MAX: usize = 256;
 
-/// What the hub puts into the queue of a stream.
+/// A message from the hub in the queue of a stream.
 pub(super) enum Delivery {
-    /// A revision, its watchers, and what they get of it.
+    /// The events of a revision, the watchers that receive them, and the load that they add to the
+    /// queue.
     Events(Arc<SharedRevision>, Vec<WatcherKey>, Load),
-    /// History that the stream has read, and the watchers that join after it, each from its revision on.
+    /// A slice of history that the stream has read, and the watchers that join the hub after it,
+    /// each with its first revision.
     Slice(Arc<SharedRevision>, Vec<(WatcherKey, i64)>),
     /// The answer to a join request. The events of these watchers follow.
     Joined(Vec<WatcherKey>),
-    /// These watchers have left the hub, and lack the events from this revision on.
+    /// These watchers have left the hub, and have not received the events from the given revision
+    /// on.
     Missed(Vec<WatcherKey>, i64),
     /// All events up to this revision come before this delivery in the queue.
     Progress(i64, ProgressOrigin),
@@ -34,23 +39,24 @@ pub(super) enum Delivery {
 #[derive(Clone, Copy)]
 pub(super) struct Load {
     pub(super) events: usize,
-    /// All events that the delivery keeps in memory, also those of other streams.
+    /// The size of all events that the delivery keeps in memory, including events for other
+    /// streams.
     pub(super) bytes: usize,
 }
 
 /// What caused a progress request.
 pub(super) enum ProgressOrigin {
-    /// The client, with a progress request.
+    /// The client has sent a progress request.
     Client,
-    /// The timer of the stream.
+    /// The stream's progress timer has ticked.
     Timer,
-    /// Reads with a topic of these watchers.
+    /// A read has matched a topic of these watchers.
     Read(Box<[WatcherKey]>),
 }
 
 pub(super) enum HubRequest {
     Open(Queue),
-    /// Adds these watchers; each wants events from its `next` on.
+    /// Adds these watchers to the hub. Each receives the events from its `next` revision on.
     Join(Vec<Interest>),
     /// Passes history to the stream, and then adds these watchers.
     Slice(Arc<SharedRevision>, Vec<Interest>),
@@ -60,7 +66,8 @@ pub(super) enum HubRequest {
     Close,
 }
 
-/// Sends requests to the hub, and holds what all streams share. Clones share it, too.
+/// Sends requests to the hub, and holds what all streams share. Clones refer to the same hub and
+/// state.
 #[derive(Clone)]
 pub struct HubHandle {
     pub(super) inbox: UnboundedSender<(StreamId, HubRequest)>,
@@ -71,7 +78,7 @@ pub struct HubHandle {
     pub(super) slices: Arc<SliceCache>,
 }
 
-/// The threads for each kind of read, so that none waits for a slower kind.
+/// Separate thread pools for each kind of read, so that no read waits behind a slower kind.
 pub(super) struct Readers {
     pub(super) feed: BlockingPool,
     pub(super) history: BlockingPool,
@@ -96,7 +103,7 @@ impl HubHandle {
     }
 }
 
-/// What waits in a queue.
+/// The number of deliveries and the bytes of events in a stream's queue.
 #[derive(Clone)]
 pub(super) struct Fill {
     pub(super) len: Arc<AtomicUsize>,
@@ -130,7 +137,7 @@ impl Queue {
     }
 }
 
-/// The stream's end; dropping it removes its watchers from the hub.
+/// The stream's end of its queue. Dropping it removes the stream's watchers from the hub.
 pub(super) struct Subscription {
     stream: StreamId,
     deliveries: UnboundedReceiver<Delivery>,
@@ -140,14 +147,15 @@ pub(super) struct Subscription {
 }
 
 impl Subscription {
-    /// If the hub has ended, the stream finds its queue closed.
+    /// Sends a request to the hub. If the hub has ended, the request is dropped and the stream
+    /// finds its queue closed.
     pub(super) fn send(&mut self, request: HubRequest) {
         self.unanswered +=
             usize::from(matches!(request, HubRequest::Join(_) | HubRequest::Progress(_)));
         self.hub.inbox.send((self.stream, request)).ok();
     }
 
-    /// Sends a request from another task.
+    /// Returns a function with which another task can send one request for this stream.
     pub(super) fn sender(&self) -> impl FnOnce(HubRequest) + use<> {
         let inbox = self.hub.inbox.clone();
         let stream = self.stream;
@@ -161,7 +169,7 @@ impl Subscription {
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Delivery>> {
         Poll::Ready(ready!(self.deliveries.poll_recv(context)).inspect(|delivery| {
             self.fill.count(delivery, -1);
-            // The answer to its join follows.
+            // A slice implies a join request, whose answer follows it in the queue.
             self.unanswered += usize::from(matches!(delivery, Delivery::Slice(..)));
             self.unanswered -= usize::from(matches!(
                 delivery,

@@ -1,5 +1,5 @@
-//! The watchers of one stream: their ids, what they watch, and how far each has come. Only the
-//! stream's own task uses this data.
+//! The watchers of one stream: their ids, what they watch, and the revision that each has reached.
+//! Only the stream's own task uses this data.
 
 use std::collections::HashMap;
 
@@ -13,11 +13,12 @@ use super::read_notices::Topic;
 use super::{IdMap, KeyRange, WatcherKey};
 use crate::clients::budget::Reservation;
 
-/// Most watchers on one stream; a further one is canceled at once, with a reason. This limits how
-/// much memory a client can use, and is far above what any known client needs.
+/// The maximum number of watchers on one stream. Any further watcher is canceled at once, with a
+/// reason. This limits how much memory a client can use, and is far above what any known client
+/// needs.
 pub(super) const WATCHERS_MAX: usize = 100_000;
 
-/// Kinds of events that a watcher does not want.
+/// The types of events that a watcher filters out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EventFilter {
     no_put: bool,
@@ -31,7 +32,7 @@ impl EventFilter {
         EventFilter { no_put: has(FilterType::Noput), no_delete: has(FilterType::Nodelete) }
     }
 
-    /// Whether events of this kind are wanted.
+    /// Whether events of this type pass the filter.
     pub(super) fn passes(self, kind: EventType) -> bool {
         match kind {
             EventType::Put => !self.no_put,
@@ -40,7 +41,7 @@ impl EventFilter {
     }
 }
 
-/// What the hub and the history reader need to know about a watcher.
+/// The description of a watcher that the hub and the history reader use.
 #[derive(Clone, Debug)]
 pub(super) struct Interest {
     pub(super) watcher_key: WatcherKey,
@@ -49,7 +50,8 @@ pub(super) struct Interest {
     pub(super) prev_kv: bool,
     /// First revision that has not been sent.
     pub(super) next: i64,
-    /// The reads after which it gets a progress notification, if it wants any.
+    /// The topics of the reads after which the watcher gets a progress notification, or `None`
+    /// without `progress_notify`.
     pub(super) topics: Option<[Topic; 2]>,
 }
 
@@ -64,11 +66,11 @@ impl Interest {
 /// Where a watcher currently gets its events from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WatcherState {
-    /// From the hub.
+    /// The watcher receives its events from the hub.
     Live,
-    /// It has asked to join the hub and waits for the answer.
+    /// The watcher has requested to join the hub, and waits for the answer.
     Joining,
-    /// From history.
+    /// The watcher reads its events from history.
     Lagging,
 }
 
@@ -77,25 +79,28 @@ pub(super) enum WatcherState {
 pub(super) struct Watcher {
     pub(super) watch_id: i64,
     pub(super) interest: Interest,
-    /// The start revision that the client gave, 0 = from creation on.
+    /// The start revision in the create request. 0 means that the watcher starts at its creation.
     pub(super) start_revision: i64,
     pub(super) state: WatcherState,
     pub(super) fragment: bool,
     pub(super) progress_notify: bool,
-    /// Something was sent after the last tick of the progress timer.
+    /// Whether an event was sent to the watcher since the last tick of the progress timer.
     pub(super) is_active: bool,
-    /// It was idle at the last tick, so the answer to that tick may be sent to its client.
+    /// Whether the watcher was idle at the last tick, so that the hub's answer to that tick may be
+    /// sent as a progress notification.
     pub(super) was_idle: bool,
-    /// Its client knows that it has all events up to this revision.
+    /// The revision up to which the client has been informed that the watcher has received all
+    /// events.
     pub(super) told: i64,
     pub(super) reservation: Option<Reservation>,
 }
 
 impl Watcher {
-    /// Whether every event up to `revision` has been sent, so that a progress response may name it.
-    /// False for a watcher that starts at a later revision: its client has not reached `revision`.
-    /// False, too, for one that history has brought further while the hub's answer waited in the queue: its
-    /// client would resume after `revision`, and get events twice.
+    /// Whether every event up to `revision` has been sent, so that a progress response may name
+    /// that revision. This is false for a watcher that starts at a later revision, because its
+    /// client has not reached `revision`. It is also false for a watcher that has received later
+    /// events from history while the hub's answer was queued, because its client would resume after
+    /// `revision` and get those events twice.
     pub(super) fn is_synced(&self, revision: i64) -> bool {
         let is_sent = match self.state {
             WatcherState::Live => true,
@@ -200,7 +205,8 @@ impl Watchers {
         self.by_key.get(&watcher_key)
     }
 
-    /// A watcher, for changes to anything but its state: that requires [`Watchers::set_state`].
+    /// Returns a watcher for modification. Its state must be changed only with
+    /// [`Watchers::set_state`].
     pub(super) fn get_mut(&mut self, watcher_key: WatcherKey) -> Option<&mut Watcher> {
         self.by_key.get_mut(&watcher_key)
     }
@@ -219,7 +225,8 @@ impl Watchers {
         self.by_key.values()
     }
 
-    /// All watchers, for changes to anything but their states.
+    /// Iterates over all watchers for modification. Their states must be changed only with
+    /// [`Watchers::set_state`].
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Watcher> {
         self.by_key.values_mut()
     }
@@ -233,7 +240,7 @@ impl Watchers {
         self.lagging_count
     }
 
-    /// How many watchers want progress notifications.
+    /// The number of watchers that have requested progress notifications.
     pub(super) fn progress_notify_count(&self) -> usize {
         self.progress_notify_count
     }

@@ -14,11 +14,13 @@ use crate::watch::subscription::{Delivery, ProgressOrigin};
 use crate::watch::watchers::WatcherState;
 use crate::watch::{SharedRevision, WatchReply, WatchSource, WatcherKey};
 
-/// Events that become responses one watcher at a time, as the client reads.
+/// Events that are being sent. They are turned into responses for one watcher at a time, as fast as
+/// the client reads.
 #[derive(Default)]
 pub(super) struct Sending {
     pub(super) events: Option<Arc<SharedRevision>>,
-    /// The remaining watchers, the next one last, each with the first revision that it wants.
+    /// The watchers that have not been served yet, in reverse order, each with the first revision
+    /// that it needs.
     pub(super) watchers: Vec<(WatcherKey, i64)>,
     /// The watcher that is getting a huge revision, and the rest of its response.
     batched: Option<(WatcherKey, Mutex<ReplyParts>)>,
@@ -75,14 +77,16 @@ impl<S: WatchSource, R> WatchStream<S, R> {
                 }
                 return Some(part);
             }
-            // The client resumes, and gets the revision or learns of its compaction.
+            // End the stream. The client resumes the watch, and then receives the revision or a
+            // compaction error.
             Some(Err(_)) => self.end(Err(Error::Stopped.into())),
             None => self.sending.batched = None,
         }
         None
     }
 
-    /// Makes the response of the next watcher. Returns false if none is left. Cancel safe.
+    /// Builds the response for the next watcher. Returns false if no watcher is left. This method
+    /// is cancel safe.
     pub(super) async fn send_events(&mut self) -> bool {
         let (Some(events), Some(&(watcher_key, from))) =
             (&self.sending.events, self.sending.watchers.last())
@@ -96,7 +100,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         if let Some(completion) = events.completion.as_ref().filter(|_| watcher.interest.prev_kv)
             && completion.clone().await.is_err()
         {
-            // The client resumes, and gets the previous pairs or learns of their compaction.
+            // End the stream. The client resumes the watch, and then receives the previous pairs or
+            // a compaction error.
             self.end(Err(Error::Stopped.into()));
             return false;
         }

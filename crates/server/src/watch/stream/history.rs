@@ -1,4 +1,4 @@
-//! Brings the watchers that lag back to the hub.
+//! Reads history for lagging watchers until they have caught up and can rejoin the hub.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,19 +13,21 @@ use crate::watch::subscription::HubRequest;
 use crate::watch::watchers::{Interest, WatcherState};
 use crate::watch::{SharedRevision, WatchSource, WatcherKey};
 
-/// A read of history in progress. Its events come through the hub, which follows the watchers that have
-/// caught up from then on, even while their stream is parked.
+/// A read of history in progress. Its events are delivered through the hub, so that the hub serves
+/// the watchers that have caught up from then on, even while their stream is blocked by flow
+/// control.
 pub(super) struct RunningSlice {
     members: Vec<WatcherKey>,
-    /// The members that were canceled meanwhile. The read holds the lock while it sends, so the hub
-    /// either never gets such a watcher, or gets it before it is told to remove it.
+    /// The watchers in `members` that were canceled during the read. The read holds this lock while
+    /// it sends its result, so the hub either never receives such a watcher, or receives it before
+    /// the request to remove it.
     pub(super) canceled: Arc<Mutex<BTreeSet<WatcherKey>>>,
-    /// Ends only if the read fails.
+    /// The task of the read. It completes only if the read fails.
     pub(super) read: Job<Error>,
 }
 
-/// Moves a watcher that lacks nothing before `from` past the revisions without its events. Returns
-/// whether the hub can take it.
+/// Advances a watcher that has received everything before `from` past the revisions that have no
+/// events for it. Returns whether the watcher can join the hub.
 fn may_join(source: &impl WatchSource, interest: &mut Interest, from: i64, is_near: bool) -> bool {
     let revision = source.revision();
     interest.next = interest.next.max(from);
@@ -36,8 +38,8 @@ fn may_join(source: &impl WatchSource, interest: &mut Interest, from: i64, is_ne
 }
 
 impl<S: WatchSource, R> WatchStream<S, R> {
-    /// Continues watchers that are outside the hub and lack nothing before `from`. Those that have
-    /// missed nothing join it, and the others read history.
+    /// Resumes watchers that are outside the hub and have received everything before `from`.
+    /// Watchers that have missed no event join the hub, and the others read history.
     pub(super) fn resume(&mut self, watcher_keys: &[WatcherKey], from: i64) {
         let mut joining = Vec::new();
         for &watcher_key in watcher_keys {
@@ -55,8 +57,9 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         }
     }
 
-    /// Starts the next read, if a watcher needs one and none is running. Every other read is only for the
-    /// foremost watchers, which would otherwise wait for one that may never catch up.
+    /// Starts the next read of history, if a watcher needs one and no read is running. Every second
+    /// read serves only the watchers that are furthest ahead, which would otherwise wait for a
+    /// watcher that may never catch up.
     pub(super) fn start_slice(&mut self) {
         let Some(&(foremost, _)) = self.lagging.last().filter(|_| self.slice.is_none()) else {
             return;
@@ -94,7 +97,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         self.rare_inputs.recheck();
     }
 
-    /// `joined` are in the hub now, each from its revision on.
+    /// Starts sending the events of a finished read of history. The watchers in `joined` have
+    /// already joined the hub, each at the given revision.
     pub(super) fn handle_slice(
         &mut self,
         events: Arc<SharedRevision>,

@@ -1,4 +1,4 @@
-//! What a stream waits for.
+//! The inputs that a watch stream waits for.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -16,7 +16,7 @@ use super::progress::progress_tick;
 use crate::watch::WatchSource;
 use crate::watch::subscription::Delivery;
 
-/// What can happen to a stream.
+/// An input that a watch stream has to handle.
 pub(super) enum StreamInput {
     SliceFailed(kelson_api::Error),
     MustEnd(Status),
@@ -25,8 +25,8 @@ pub(super) enum StreamInput {
     Delivery(Option<Delivery>),
 }
 
-/// Remembers whether anything but a delivery may have happened. Most streams only get events, and
-/// asking all other sources each time would cost more than the event.
+/// Records whether any input other than a delivery from the hub may be ready. Most streams only
+/// receive events, and polling all other sources each time would cost more than handling the event.
 pub(super) struct RareInputs {
     is_due: AtomicBool,
     stream: AtomicWaker,
@@ -39,7 +39,8 @@ impl Default for RareInputs {
 }
 
 impl RareInputs {
-    /// Asks all sources the next time. Call it when the stream begins to wait for something else.
+    /// Makes the next wait poll all sources. Call it when the stream starts waiting for a new
+    /// source.
     pub(super) fn recheck(&self) {
         self.is_due.store(true, Ordering::Release);
     }
@@ -57,15 +58,16 @@ where
     S: WatchSource,
     R: Stream<Item = Result<WatchRequest, Status>> + Unpin,
 {
-    /// Waits for the next thing to happen. Frequent things must not delay rare ones, so the hub's
-    /// deliveries come last.
+    /// Waits for the next input. The hub's deliveries are polled last, so that frequent inputs
+    /// cannot starve rare inputs.
     pub(super) async fn next_input(&mut self) -> StreamInput {
         poll_fn(|context| {
             self.rare_inputs.stream.register(context.waker());
             if self.rare_inputs.is_due.swap(false, Ordering::AcqRel)
                 && let Some(input) = self.poll_rare_inputs()
             {
-                // This one changes the stream, and others may be ready, too.
+                // Poll all sources again next time, because this input changes the stream and other
+                // sources may be ready too.
                 self.rare_inputs.recheck();
                 return Poll::Ready(input);
             }
@@ -97,7 +99,8 @@ where
     }
 }
 
-/// Waits for the client's next request; `None` once it has closed its side. Cancel safe.
+/// Waits for the client's next request; returns `None` once the client has closed its side of the
+/// stream. Cancel safe.
 async fn next_request<R>(requests: &mut Option<R>) -> Option<Result<WatchRequest, Status>>
 where
     R: Stream<Item = Result<WatchRequest, Status>> + Unpin,

@@ -42,7 +42,8 @@ const NO_WATCH_ID: i64 = -1;
 pub struct StreamOptions {
     /// Responses of this size or more are split for watchers that allow it. Unit: bytes.
     pub fragment_bytes: usize,
-    /// Time between two progress ticks. Each stream adds up to a tenth, so that they spread out.
+    /// The time between two ticks of the progress timer. Each stream adds a random jitter of up to
+    /// a tenth, so that the ticks of different streams spread out.
     pub progress_interval: Duration,
 }
 
@@ -57,10 +58,11 @@ pub(crate) type RangeAuthorizer =
 pub struct WatchStream<S: WatchSource, R> {
     source: S,
     options: StreamOptions,
-    /// `None` once the client has closed its side; its watchers still get events.
+    /// The client's requests, or `None` once the client has closed its side of the stream. Its
+    /// watchers then still receive events.
     requests: Option<R>,
     end_signal: EndSignal,
-    /// `None` = everything is allowed.
+    /// Checks the permissions of new watchers. If it is `None`, every watcher is allowed.
     authorizer: Option<RangeAuthorizer>,
     watchers: Watchers,
     subscription: Subscription,
@@ -68,16 +70,17 @@ pub struct WatchStream<S: WatchSource, R> {
     lagging: BTreeSet<(i64, WatcherKey)>,
     reads_for_all: bool,
     slice: Option<RunningSlice>,
-    /// Responses in order. They and then `sending` come before anything else is handled.
+    /// The responses that are ready, in order. These and then `sending` are sent before any further
+    /// input is handled.
     ready: VecDeque<WatchReply>,
     sending: Sending,
-    /// The parts that [`Self::next`] has joined so far.
+    /// The parts of a response that [`Self::next`] has joined so far.
     joined: Option<WatchReply>,
     connection_budget: Arc<ConnectionBudget>,
     progress_timer: Interval,
     rare_inputs: Arc<RareInputs>,
     state: StreamState,
-    /// What this stream has added to the gauge of slow watchers.
+    /// The number that this stream has added to the gauge of slow watchers.
     reported_slow: usize,
     gauges: Arc<WatchGauges>,
 }
@@ -85,7 +88,7 @@ pub struct WatchStream<S: WatchSource, R> {
 /// Whether the stream continues.
 enum StreamState {
     Running,
-    /// It ends after the responses that are ready.
+    /// The stream ends with this result after the ready responses have been sent.
     Ending(Result<(), Status>),
     Ended,
 }
@@ -130,20 +133,21 @@ where
         }
     }
 
-    /// Accepts a create request only if the client may read what it wants to watch.
+    /// Makes the stream accept a create request only if `authorizer` allows the client to read the
+    /// watched range.
     #[must_use]
     pub(crate) fn with_authorizer(mut self, authorizer: RangeAuthorizer) -> Self {
         self.authorizer = Some(authorizer);
         self
     }
 
-    /// Counts the memory of the stream for this connection.
+    /// Charges the memory of the stream to `connection_budget`.
     pub(crate) fn counting_for(mut self, connection_budget: Arc<ConnectionBudget>) -> Self {
         self.connection_budget = connection_budget;
         self
     }
 
-    /// Shows the state of the stream to others.
+    /// Returns the gauges through which other tasks can read the state of the stream.
     pub(crate) fn gauges(&self) -> Arc<WatchGauges> {
         Arc::clone(&self.gauges)
     }
@@ -200,8 +204,9 @@ where
                 StreamState::Ending(Ok(())) | StreamState::Ended => return None,
             }
             if self.requests.is_none() && self.watchers.len() == 0 {
-                // No response can follow. With watchers it can: etcd's gateway and one-shot clients
-                // close their side right after the create request and continue to listen.
+                // Without requests and watchers, no response can follow. A stream with watchers
+                // stays open, because etcd's gateway and one-shot clients close their side right
+                // after the create request and keep reading.
                 return None;
             }
             self.gauges.ready_bytes.store(0, Relaxed);
@@ -230,7 +235,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         }
     }
 
-    /// Stops everything except returning the responses that are ready.
+    /// Ends the stream with `result`. Only the responses that are already in `ready` are still
+    /// returned.
     fn end(&mut self, result: Result<(), Status>) {
         if matches!(self.state, StreamState::Running) {
             self.state = StreamState::Ending(result);

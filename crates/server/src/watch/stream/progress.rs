@@ -1,6 +1,7 @@
 //! Progress responses: answers to the client's progress requests, and notifications to idle
-//! watchers and after reads. This module only decides whether to send one. The hub's answer comes
-//! through the same queue as the events, so all events up to its revision have been handled before.
+//! watchers and after reads. This module only decides whether to send such a response. The hub's
+//! answer comes through the same queue as the events, so all events up to its revision have been
+//! handled before.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -42,7 +43,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         }
     }
 
-    /// Sends a notification to those of these watchers for which `position` is news.
+    /// Sends a progress notification to each of the given watchers that is synced and has not been
+    /// notified of `position` yet.
     pub(super) fn notify_after_read(&mut self, watcher_keys: &[WatcherKey], position: i64) {
         for watcher_key in watcher_keys {
             let Some(watcher) = self.watchers.get_mut(*watcher_key) else { continue };
@@ -73,7 +75,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
     }
 }
 
-/// The timer of one stream: the interval from the flag, plus up to a tenth.
+/// Creates the progress timer of one stream, with `interval` plus a random jitter of up to a tenth.
 pub(super) fn progress_timer(interval: Duration) -> Interval {
     let jitter = (RandomState::new().hash_one(0_u8) % 1000) as u32;
     let period = interval.max(PROGRESS_INTERVAL_MIN);
@@ -83,7 +85,8 @@ pub(super) fn progress_timer(interval: Duration) -> Interval {
     timer
 }
 
-/// Waits for the next tick, if a watcher wants ticks. Cancel safe.
+/// Waits for the next tick if `is_wanted` is set, and otherwise forever. This function is cancel
+/// safe.
 pub(super) async fn progress_tick(timer: &mut Interval, is_wanted: bool) {
     if is_wanted {
         timer.tick().await;

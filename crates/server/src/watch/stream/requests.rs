@@ -1,4 +1,4 @@
-//! The requests of the client.
+//! Handles the client's create, cancel and progress requests.
 
 use bytes::Bytes;
 use kelson_api::Error;
@@ -13,7 +13,7 @@ use crate::watch::subscription::{HubRequest, ProgressOrigin};
 use crate::watch::watchers::{CreateError, WatcherState};
 use crate::watch::{WatchReply, WatchSource, WatcherKey};
 
-/// Memory of a watcher in its stream and in the hub, beside its keys.
+/// The memory of a watcher in its stream and in the hub, not counting its keys. Unit: bytes.
 const WATCHER_BYTES: usize = 512;
 
 impl<S: WatchSource, R> WatchStream<S, R> {
@@ -29,7 +29,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
     }
 
     async fn create(&mut self, request: &WatchCreateRequest) {
-        // A request that is refused in any case needs no check of permissions.
+        // A request with a negative start revision is refused anyway, so its permissions are not
+        // checked.
         let forbidden = match &self.authorizer {
             Some(authorizer) if request.start_revision >= 0 => {
                 let key = match request.key.is_empty() {
@@ -109,7 +110,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         self.subscription.send(HubRequest::Leave(watcher_key));
     }
 
-    /// Cancels a watcher because history that it needs is compacted. It must not be in the hub.
+    /// Cancels a watcher because history that it needs is compacted. The watcher must not be in the
+    /// hub.
     pub(super) fn cancel_compacted(&mut self, watcher_key: WatcherKey, compact_revision: i64) {
         let Some(watch_id) = self.remove_watcher(watcher_key) else { return };
         self.ready.push_back(WatchReply::bare(WatchResponse {
@@ -134,11 +136,13 @@ impl<S: WatchSource, R> WatchStream<S, R> {
     }
 }
 
-/// Why a watcher was not permitted: the text of a gRPC status, as Go writes it.
+/// Converts a failed permission check into the cancel reason of a watcher, which is the text of a
+/// gRPC status in Go's format.
 ///
 /// # Errors
-/// The status that ends the stream if this member could not find out. Clients give a refused watcher up
-/// for good, but open a stream again after any Unavailable except `no leader`.
+/// If this member could not complete the check, returns the error that ends the stream. Clients
+/// give up a refused watcher permanently, but reopen a stream after any `Unavailable` error except
+/// `no leader`.
 fn denial(error: Error) -> Result<String, Error> {
     let shown = match error {
         Error::InvalidAuthToken | Error::AuthOldRevision | Error::UserEmpty => error,
