@@ -1,5 +1,7 @@
-//! Replaces the process by a new one with the same id, name and arguments, so that no file stays open. The
-//! new one learns from a variable that no operator has started it. The exit code says whether systemd may restart it.
+//! Restarts the process with `exec`, which keeps its id, name and arguments and leaves no file
+//! open. An environment variable marks the new process as restarted by itself rather than by an
+//! operator. This module also chooses the exit code, which determines whether systemd restarts the
+//! member.
 
 use std::ffi::{CString, OsStr, OsString, c_char, c_int};
 use std::io;
@@ -7,7 +9,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-/// Holds the id of the process, the reason and the name, with spaces between them. A child has another id.
+/// The environment variable that holds the process id, the reason and the process name, separated
+/// by spaces. A child process inherits the variable, but ignores it because its id differs.
 const VARIABLE: &str = "KELSON_RESTARTED";
 
 /// Why a process starts again.
@@ -32,7 +35,8 @@ pub(super) fn restarted() -> Option<Reason> {
     RESTART.as_ref().map(|(reason, _)| *reason)
 }
 
-/// Linux names a process after the file that it runs. Init scripts find it by the name of their link.
+/// Restores the process name from before the restart. Linux names a process after the executed
+/// file, but init scripts look for the name of the link that they started.
 pub(super) fn restore_name() {
     if let Some((_, name)) = &*RESTART
         && let Err(error) = std::fs::write("/proc/self/comm", name.as_bytes())
@@ -41,8 +45,8 @@ pub(super) fn restore_name() {
     }
 }
 
-/// The exit code after an error. It is etcd's 1, or the code after which the packaged systemd unit does not
-/// restart the member.
+/// The exit code after an error. It is etcd's 1, or the code after which the packaged systemd unit
+/// does not restart the member.
 #[must_use]
 pub fn failure_code(needs_operator: bool) -> u8 {
     const NEEDS_OPERATOR: u8 = 78;
@@ -56,15 +60,17 @@ pub(super) fn start_again(reason: Reason, text: &str) -> ! {
     note.push(OsStr::from_bytes(name.trim_ascii_end()));
     let inherited = std::env::vars_os().filter(|(name, _)| name != VARIABLE);
     let environment = inherited.chain([(VARIABLE.into(), note)]);
-    // The path may name another program by now, such as the etcd of a rollback. The first argument stays: the
-    // binary may be installed as `etcd`, and recognizes that by this name.
+    // Execute /proc/self/exe, because the original path may now name another program, such as etcd
+    // after a rollback. The first argument is kept, because the binary may be installed as `etcd`
+    // and detects that from this argument.
     let Err(error) = exec("/proc/self/exe".into(), std::env::args_os(), environment);
     tracing::error!(%error, "cannot start again; the next start goes on from here");
     std::process::abort()
 }
 
-/// `Command::exec` stops ignoring SIGPIPE while the other threads still run. If one of them then wrote to a
-/// closed connection, the member would die without a word.
+/// Replaces the process image with `execve`. `Command::exec` is not used because it restores the
+/// default action of SIGPIPE while the other threads still run. If one of them then wrote to a
+/// closed connection, the member would be killed without a log message.
 #[allow(unsafe_code, reason = "the safe form of this call changes what SIGPIPE does")]
 fn exec(
     binary: PathBuf,
@@ -82,7 +88,8 @@ fn exec(
     let environment = environment.collect::<Result<Vec<_>, _>>()?;
     let [argument_list, environment_list] = [&arguments, &environment]
         .map(|all| Vec::from_iter(all.iter().map(|it| it.as_ptr()).chain([std::ptr::null()])));
-    // SAFETY: each text ends with a zero, each list ends with a null pointer, and all outlive the call.
+    // SAFETY: each string is NUL-terminated, each list ends with a null pointer, and all of them
+    // outlive the call.
     unsafe { execve(binary.as_ptr(), argument_list.as_ptr(), environment_list.as_ptr()) };
     Err(io::Error::last_os_error())
 }

@@ -1,20 +1,22 @@
-//! Consensus, the connections between members and apply share one thread, so that a write passes from one to
-//! the next without waking another. Clients are served by the other threads, and cannot delay a heartbeat.
+//! Consensus, the connections between members and applying share one thread, so that a write passes
+//! through these stages without waking another thread. Clients are served by the other threads, and
+//! cannot delay a heartbeat.
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::clients::job::Job;
 
-/// Dropping it ends its tasks.
+/// The runtime with the single consensus thread. Dropping this value ends the runtime's tasks.
 pub(super) struct ConsensusThread {
     handle: Handle,
-    /// `None` only while this is dropped.
+    /// This is `None` only during `drop`.
     runtime: Option<Runtime>,
 }
 
 impl ConsensusThread {
     pub(super) fn start() -> Self {
-        // Only this kind of runtime can move its tasks to another thread while one of them blocks.
+        // Only the multi-threaded runtime can move its tasks to another thread while one task
+        // blocks.
         let mut builder = Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).thread_name("consensus").enable_all().build();
         let runtime = runtime.expect("the process may open three more files");
@@ -25,7 +27,8 @@ impl ConsensusThread {
         &self.handle
     }
 
-    /// Runs `work` there, with the tasks that it spawns. Dropping the future cancels it.
+    /// Runs `work`, and the tasks that it spawns, on the consensus thread. Dropping the future
+    /// cancels `work`.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,

@@ -22,10 +22,11 @@ use crate::space::SpaceState;
 use crate::space::quota::Quota;
 use crate::watch::read_notices::ReadNotices;
 
-/// The state of each feature. Only `serve` sees all of them; a feature receives those that it needs.
+/// The state of each feature. Only `serve` sees all of them; a feature receives those that it
+/// needs.
 pub(crate) struct Features {
     pub(super) app: App,
-    /// `None` while the files still belong to etcd.
+    /// The file of the event log. It is `None` while the data directory still belongs to etcd.
     pub(super) events: Option<EventFile>,
     pub(super) probes: Arc<Probes>,
     pub(super) read_notices: Arc<ReadNotices>,
@@ -34,14 +35,15 @@ pub(crate) struct Features {
     pub(super) migration: Arc<Migration>,
     pub(super) restore: Arc<RestoreState>,
     pub(super) backup_state: Arc<BackupState>,
-    /// `None` without `--backup-to`.
+    /// The scheduled backups, or `None` without `--backup-to`.
     pub(super) backups: Option<Backups>,
     pub(super) sources: Sources,
     pub(super) reporter: Arc<Reporter>,
 }
 
 impl Features {
-    /// Creates the features without starting any task. The backup tasks are returned for `tasks` to start.
+    /// Creates the features without starting any task. The backup tasks are returned for `tasks` to
+    /// start.
     pub(crate) fn new(
         app: App,
         config: &Config,
@@ -80,8 +82,8 @@ impl Features {
         (Arc::new(features), backup_tasks)
     }
 
-    /// Creates the services for clients: the router and the fast path. Call it once, and pass the watch
-    /// tasks to `tasks`.
+    /// Creates the services for clients: the router and the fast path. Call it once, and pass the
+    /// watch tasks to `tasks`.
     pub(crate) fn client_services(&self) -> ((Routes, Arc<dyn FastPathService>), WatchTasks) {
         let app = &self.app;
         let (watch, watch_tasks) = services::watch::server(app, &self.read_notices);

@@ -1,6 +1,7 @@
 //! Answers the requests that other members' services send to the peer listeners: lease times from
-//! the leader, hashes, and the version. `lease` and `peers` send these requests. All must come
-//! from a member of this cluster, except that for a replacement, whose sender has lost its identity.
+//! the leader, hashes, and the version. `lease` and `peers` send these requests. Every request must
+//! come from a member of this cluster, except a request for replacement, whose sender has lost its
+//! identity.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -73,7 +74,7 @@ impl Side for MemberQueryService {
             compact_revision: hashed.compact_revision,
             hash_revision: hashed.hash_revision,
         });
-        // A member of 0.3.0 looks for this header in the answer.
+        // Members that run Kelson 0.3.0 expect this header in the reply.
         if let Some(value) = as_etcd {
             response.metadata_mut().insert(AS_ETCD, value);
         }
@@ -89,7 +90,8 @@ impl Side for MemberQueryService {
         };
         let hash = self.features.app.reader.chain_at(index).unwrap_or(0);
         let since = self.features.app.reader.chain_since();
-        // A learner that applies beside a stalled disk has not caught up.
+        // Report at most the durable index, because a learner that applies entries while its disk
+        // is stalled has not caught up.
         let applied_index = applied_index.min(self.features.app.node.log().durable().index());
         let durable_index = Some(self.features.app.node.durable_commit());
         let fingerprint = self.features.app.reader.fingerprint_at(index);

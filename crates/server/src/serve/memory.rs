@@ -1,5 +1,5 @@
-//! How much memory and disk the member uses without a flag for it, and how the memory is divided. It
-//! depends on what the machine has, or the control group of the process.
+//! Computes the default memory limit and quota from the resources of the machine or of the
+//! process's control group, and divides the memory among the parts of the store.
 
 use std::path::Path;
 
@@ -8,20 +8,23 @@ use kelson_config::limits::DEFAULT_QUOTA_BYTES;
 use kelson_config::{Config, memory};
 use kelson_storage::{Options, volume_bytes};
 
-/// Values stay in memory while they and the keys take less than this part, in eighths. Unlike the room for a
-/// deletion, they are there while queues and clients need their memory.
+/// Values are cached in memory while they and the keys together take less than this many eighths of
+/// the limit. Unlike the memory that is set aside for a deletion, cached values are in use at the
+/// same time as the memory of queues and clients.
 const VALUES_EIGHTHS: u64 = 3;
-/// What heavy work takes also under a small limit. Values make room for it, because the disk has them too.
+/// The memory that heavy work needs even under a small limit. It is taken from the value cache,
+/// because values can be read from disk.
 const WORKING_MIN: u64 = 352 << 20;
-/// Values keep this part of any limit.
+/// The value cache always gets at least the limit divided by this number.
 const VALUES_PART: u64 = 16;
-/// Each queue and cache of the store gets this part of the limit beyond `WITHOUT_QUEUES`, and at least `QUEUE_MIN`.
-/// Under a small limit, larger ones would not fit beside keys that fill their part.
+/// Each queue and cache of the store gets the memory above `WITHOUT_QUEUES` divided by this number,
+/// and at least `QUEUE_MIN`. Under a small limit, larger queues would not fit once the keys have
+/// filled their share.
 const QUEUE_PART: u64 = 16;
 const WITHOUT_QUEUES: u64 = 128 << 20;
 const QUEUE_MIN: u64 = 8 << 20;
-/// The part of the disk for the database, in fifths: a defragmentation needs the same again, and the
-/// log needs some room.
+/// The part of the disk for the database, in fifths: a defragmentation needs the same again, and
+/// the log needs some room.
 const QUOTA_FIFTHS: u64 = 2;
 
 /// The bytes that `--memory-limit` names, or its default on this machine.
@@ -32,8 +35,9 @@ pub fn memory_limit(config: &Config) -> u64 {
     }
 }
 
-/// The quota if the flag is not set: what the disk has room for, and what the memory holds, so that
-/// reads stay fast. Whole GiB, and never less than etcd's default.
+/// Returns the quota for a member without `--quota-backend-bytes`. The database must fit the disk,
+/// and also the memory so that reads stay fast. The result is rounded down to whole GiB, and is
+/// never less than etcd's default.
 pub(super) fn default_quota(data_dir: &Path, memory_limit: u64) -> i64 {
     let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
     quota(volume_bytes(&data_dir), memory_limit)
@@ -69,7 +73,8 @@ mod tests {
         }
     }
 
-    /// Values that fill a small limit leave too little for a transfer beside backups and expensive clients.
+    /// If cached values filled a small limit, too little memory would remain for a state transfer
+    /// beside backups and expensive clients.
     #[test]
     fn under_a_small_limit_values_make_room_for_work_and_keys_keep_theirs() {
         for (limit, keys, values) in

@@ -1,8 +1,8 @@
 //! Runs the server process: binds the listeners, starts the member, connects the services to the
 //! sockets, waits for a signal, and shuts everything down in order. It handles no requests itself.
 //!
-//! `server` has the listeners and the order of the start, `features` creates the state of each feature, and
-//! `tasks` starts their tasks.
+//! `server` has the listeners and the order of the start, `features` creates the state of each
+//! feature, and `tasks` starts their tasks.
 
 mod again;
 mod consensus_thread;
@@ -53,12 +53,12 @@ pub enum ServeError {
     /// A listen address cannot be bound.
     #[error("cannot listen on {url}: {source}")]
     Listen {
-        /// The URL.
+        /// The URL that cannot be bound.
         url: String,
-        /// Why.
+        /// The error from binding the URL.
         source: std::io::Error,
     },
-    /// The settings do not fit a first start.
+    /// The settings are invalid for the first start of a member.
     #[error(transparent)]
     Settings(InvalidValue),
     /// `--auth-token` cannot be used.
@@ -73,13 +73,14 @@ pub enum ServeError {
     /// This member's data differ from those of the other members.
     #[error(transparent)]
     Inconsistent(#[from] Inconsistent),
-    /// This member's keys differ from those of a majority, beside etcd or after a migration.
+    /// This member's keys differ from those of a majority, in a cluster with etcd members or after
+    /// a migration.
     #[error(transparent)]
     DiffersFromEtcd(#[from] DiffersFromEtcd),
-    /// This member was restored or migrated with other data than the others.
+    /// This member was restored or migrated from different data than the other members.
     #[error(transparent)]
     OtherRevision(#[from] OtherRevision),
-    /// `--data-dir` names another directory than at the start.
+    /// `--data-dir` no longer names the directory that the member opened at startup.
     #[error(transparent)]
     Displaced(OpenError),
     /// The defragmentation at startup failed.
@@ -94,7 +95,8 @@ pub enum ServeError {
 }
 
 impl ServeError {
-    /// Whether another start would fail in the same way, or serve wrong data, until an operator has acted.
+    /// Whether another start would fail in the same way, or serve wrong data, until an operator has
+    /// acted.
     pub fn needs_operator(&self, auto_heal: bool) -> bool {
         match self {
             Self::Start(StartError::Removed(_) | StartError::Diverged(_))
@@ -111,7 +113,7 @@ impl ServeError {
 /// Why the process ends without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitReason {
-    /// A signal requested it.
+    /// A signal requested the shutdown.
     Signal(StopSignal),
     /// The member was removed from the cluster.
     Removed,
@@ -134,7 +136,8 @@ impl From<CheckError> for ServeError {
 /// The member could not start, or must not serve clients. Nothing is left running.
 #[inline(never)]
 pub fn run(config: Config) -> BoxFuture<'static, Result<ExitReason, ServeError>> {
-    // The body of an `async fn` would be compiled in the caller's crate, with all that it awaits.
+    // Return a boxed future, because the body of an `async fn` and everything that it awaits would
+    // be compiled in the caller's crate.
     Box::pin(serve(config))
 }
 
@@ -193,8 +196,8 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
     served
 }
 
-/// Waits until `--data-dir` names another directory than the one that this member uses. Its next start
-/// would not have what it acknowledges from then on.
+/// Waits until `--data-dir` no longer names the directory that this member uses. After a restart,
+/// the member would lack every write that it acknowledges from that point on.
 async fn until_displaced(node: &Node, config: &Config) -> ServeError {
     let mut ticker = node.ticker(DISPLACED_CHECK);
     loop {
@@ -252,8 +255,8 @@ fn log_startup(config: &Config) {
     );
 }
 
-/// Names the URLs for clients and peers that stay open in spite of a certificate or `client-cert-auth`,
-/// as etcd does.
+/// Warns, as etcd does, about client and peer URLs that use no TLS although a certificate or
+/// `client-cert-auth` is configured.
 fn warn_of_plain_urls(config: &Config) {
     let clients = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
     for url in clients.filter(|url| !url.is_tls()) {

@@ -74,7 +74,8 @@ pub(super) async fn node_config(
 /// discovery.
 async fn initial_members(config: &Config) -> Result<discovery::InitialMembers, ServeError> {
     if config.has_data() {
-        // Names and URLs in the flags have no effect here, so that they need not even parse.
+        // The initial members are ignored once the member has data, so the flags need not even be
+        // valid.
         return Ok(config.cluster_members().unwrap_or_default());
     }
     if !config.discovery_endpoints.is_empty() {
@@ -90,8 +91,8 @@ async fn initial_members(config: &Config) -> Result<discovery::InitialMembers, S
 
 /// How long a member that is the only voter by its own log waits at the start for other members,
 /// before it leads (see the raft crate's `sole_voter` module). If other members exist and can be
-/// reached, one contacts it within this time, because the timeouts suit the distance between the
-/// members.
+/// reached, one of them contacts this member within this time, because the timeouts suit the
+/// distance between the members.
 pub(super) fn sole_voter_wait(config: &Config) -> Duration {
     let is_near = |url: &Url| {
         let ip = url.host().parse::<std::net::IpAddr>();
@@ -103,7 +104,7 @@ pub(super) fn sole_voter_wait(config: &Config) -> Duration {
     config.election()
 }
 
-/// Whether a peer URL names another port or address than the member listens on.
+/// Whether an advertised peer URL has a port or an address on which this member does not listen.
 pub(super) fn is_behind_proxy(config: &Config) -> bool {
     let address = |url: &Url| url.host().parse::<std::net::IpAddr>().ok();
     let leads_to = |url: &Url, listener: &Url| {

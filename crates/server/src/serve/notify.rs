@@ -1,11 +1,13 @@
-//! Tells systemd how the start goes on and that the member is ready (`Type=notify` units), with
-//! datagrams to the socket in `NOTIFY_SOCKET`. Does nothing if that variable is not set.
+//! Reports the progress of the start and the readiness of the member to systemd (`Type=notify`
+//! units), with datagrams to the socket in `NOTIFY_SOCKET`. Does nothing if that variable is not
+//! set.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Sends `state`, e.g. `READY=1`, to the service manager. Returns whether there is one.
+/// Sends `state`, e.g. `READY=1`, to the service manager. Returns whether a service manager is
+/// present.
 ///
 /// # Errors
 /// The socket that the variable names cannot be reached.
@@ -14,14 +16,14 @@ pub(super) fn notify(state: &str) -> io::Result<bool> {
     send(&name.to_string_lossy(), state).map(|()| true)
 }
 
-/// Logs that the service manager could not be told.
+/// Logs a warning if the service manager could not be notified.
 pub(super) fn log_failure(result: io::Result<bool>) {
     if let Err(error) = result {
         tracing::warn!(%error, "cannot tell the service manager how the start goes on");
     }
 }
 
-/// Shows `status`, and asks for another minute before the start counts as failed.
+/// Sends `status` to the service manager, and extends the start timeout to one minute from now.
 pub(super) fn extend_start(status: &str) {
     log_failure(notify(&format!("EXTEND_TIMEOUT_USEC=60000000\nSTATUS={status}")));
 }

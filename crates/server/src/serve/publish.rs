@@ -18,7 +18,8 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 pub(super) async fn publish(app: &App, probes: &Probes, config: &Config) {
     let id = app.node.status().member_id;
     let client_urls = texts(&config.advertise_client_urls);
-    // Without it, all members of all versions expect an etcd here, and write the log for one.
+    // The storage UUID is left empty while the rollback window is open. Members of all versions
+    // then expect that this member may run etcd, and write the log in a format that etcd can apply.
     let storage_uuid = match app.rollback.window().is_some_and(|window| window.is_open()) {
         true => Bytes::new(),
         false => Bytes::copy_from_slice(&app.node.storage_uuid()),

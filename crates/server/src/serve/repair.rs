@@ -1,5 +1,5 @@
-//! Starts the process again when its state has to be replaced, which only a start does, and keeps what that
-//! start needs.
+//! Restarts the process when its state is damaged, because a state is replaced only at startup.
+//! Also records the members' addresses, which that repair needs.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,8 +13,8 @@ use super::again::{self, Reason, start_again};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// False while a restart for damage has set no state aside. Another one would only loop, whereas a supervisor
-/// backs off.
+/// False if the process was restarted because of damage and has not set a damaged state aside
+/// since. Another restart would only loop, whereas a supervisor backs off.
 static MAY_RESTART: AtomicBool = AtomicBool::new(true);
 
 /// The directory of the running member.
@@ -29,12 +29,14 @@ impl SetAside {
     }
 }
 
-/// Has damage that the running member finds lead to a new start, which needs no supervisor.
+/// Installs a handler that restarts the process, without a supervisor, when the running member
+/// detects damage.
 pub(super) fn restart_at_damage(data_dir: &Path) -> SetAside {
     MAY_RESTART.store(again::restarted() != Some(Reason::Damage), Ordering::Relaxed);
     kelson_storage::on_damage(|| {
         if DATA_DIR.get().and_then(Weak::upgrade).is_some_and(|dir| dir.is_displaced()) {
-            // A new start would serve whatever is at that path now.
+            // Exit instead of restarting, because a restart would serve whatever is at that path
+            // now.
             tracing::error!(
                 "the data directory was moved, replaced or removed while this member ran"
             );
@@ -47,13 +49,15 @@ pub(super) fn restart_at_damage(data_dir: &Path) -> SetAside {
     SetAside::count(data_dir)
 }
 
-/// Call this when the member has started.
+/// Records the member's data directory, and allows restarts again if this start has set a damaged
+/// state aside. Call it once the member has started.
 pub(super) fn note_start(node: &Node, data_dir: &Path, before: &SetAside) {
     DATA_DIR.get_or_init(|| node.data_dir().as_ref().map(Arc::downgrade).unwrap_or_default());
     MAY_RESTART.fetch_or(SetAside::count(data_dir).0 > before.0, Ordering::Relaxed);
 }
 
-/// Notes the members outside the state whenever they change, so that a repair finds them.
+/// Writes the members' peer URLs to a file outside the state whenever they change, so that a repair
+/// can find the members even if the state is damaged.
 pub(super) async fn note_members(node: &Node) -> std::convert::Infallible {
     let mut noted = None;
     let mut ticker = node.ticker(CHECK_INTERVAL);

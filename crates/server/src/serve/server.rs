@@ -47,7 +47,7 @@ use crate::restore::{check_imported_data, raise};
 use crate::space::bootstrap::defragment_at_start;
 use crate::watch::peer_reads;
 
-/// After this time on the files of an etcd, the member tells that it has found no majority.
+/// A member that has started on etcd's files reports after this time that it has found no majority.
 const MAJORITY_WAIT: Duration = Duration::from_secs(3);
 
 /// Time for responses to leave their sockets after the last request has ended.
@@ -61,9 +61,10 @@ pub(super) struct Server {
     /// The gRPC services for other members; `None` until the member runs.
     peer_grpc: watch::Sender<Option<PeerGrpcService>>,
     app: Arc<OnceLock<App>>,
-    /// Why the start waits, while it does.
+    /// The reason why the start is waiting, or `None` if it is not.
     standby: watch::Sender<Option<Standby>>,
-    /// Answers `kelson doctor` until the member is ready, which takes a quorum.
+    /// Serves `kelson doctor` until the member is ready. Becoming ready requires a quorum, which
+    /// may be missing.
     early_report: Arc<OnceLock<EarlyReport>>,
     http: HttpService,
     rules: ConnectionRules,
@@ -337,13 +338,14 @@ impl Server {
             app.node.announce_proxy();
         }
         if app.node.waits_for_majority() {
-            // If the other members run, this process starts again long before.
+            // If the other members are running, this process restarts itself long before this sleep
+            // ends.
             tokio::time::sleep(MAJORITY_WAIT).await;
             let text = "this member serves clients when it finds a majority that runs Kelson, or etcd 3.5 \
                         or later";
             tracing::warn!("{text}; until then, etcd can be started on its data again");
-            // The member reports that it is ready although it still waits for the others. Otherwise,
-            // the service manager would stop it after the start timeout.
+            // The member reports that it is ready although it still waits for the others.
+            // Otherwise, the service manager would stop it after the start timeout.
             notify::log_failure(notify::notify("READY=1"));
             notify::log_failure(notify::notify(&format!("STATUS={text}")));
         }
@@ -354,7 +356,8 @@ impl Server {
         let id = app.node.status().member_id;
         let reader = &app.reader;
         if reader.voters() == [id] && !reader.has_served(id) && !reader.is_imported() {
-            // An emptied first member founds its cluster again. The others fence it when they call.
+            // A first member whose data was deleted bootstraps its cluster again. Wait for the
+            // other members, which fence it when they contact it.
             tokio::time::sleep(sole_voter_wait(config)).await;
         }
         note_quota(app, config).await;
@@ -400,15 +403,15 @@ impl Server {
     }
 
     /// Shuts everything down in order. The leader hands over its role first, so that the cluster
-    /// needs no election timeout. The listeners then refuse new requests and wait for open ones,
-    /// and connections close. At last the background tasks stop and the member writes its final
-    /// checkpoint; until then it still answers other members.
+    /// needs no election timeout. The listeners then refuse new requests and wait for requests in
+    /// flight, and connections close. Finally the background tasks stop and the member writes its
+    /// final checkpoint; until then it still answers other members.
     pub(super) async fn stop(mut self, mut member: Option<RunningMember>) {
         if let Some(member) = &mut member {
             member.tasks.begin_shutdown();
         }
         let backups = member.as_ref().and_then(|member| member.features.backups.as_ref());
-        // The next leader may be about to stop, too.
+        // Save the changes now, because the next leader may be about to shut down too.
         OptionFuture::from(backups.map(Backups::save_changes)).await;
         if let Some(member) = &member {
             member.features.app.node.resign().await;
@@ -436,8 +439,9 @@ impl Server {
     }
 }
 
-/// The error after which a client tries another member, while this one waits for a majority. A client
-/// ends a watch for good at `NoLeader`, so a watch gets that only if it asks for it, and not at once.
+/// Returns the error that makes a client try another member while this member waits for a majority.
+/// A client ends a watch permanently on `NoLeader`, so a watch gets that error only if it requires
+/// a leader, and only after a delay.
 async fn send_on(is_watch: bool, requires_leader: bool) -> Status {
     if is_watch && !requires_leader {
         return Status::unavailable("this member waits for the other members");

@@ -1,7 +1,8 @@
-//! Starts the long-running tasks of the features. `docs/internals/MECHANISMS.md` describes what they do.
+//! Starts the long-running tasks of the features. `docs/internals/MECHANISMS.md` describes what
+//! they do.
 //!
-//! The tasks run on every member. Those that propose commands for the whole cluster act only while this
-//! member leads. All of them change the store only by proposing commands.
+//! The tasks run on every member. Those that propose commands for the whole cluster act only while
+//! this member leads. All of them change the store only by proposing commands.
 
 use std::sync::Arc;
 
@@ -49,22 +50,22 @@ impl Tasks {
         let Features { app, probes, space, migration, .. } = features;
         let Self { running, serving } = self;
         let gates = &config.feature_gates;
-        // The futures are boxed, because tokio compiles its code for tasks once for each type of future.
+        // The futures are boxed, because tokio compiles its task code once for each type of future.
         match stage {
             Stage::Running(backups) => {
-                // etcd's API
+                // Tasks of etcd's API.
                 running.spawn(Arc::clone(&features.lessor).run().boxed());
                 running.spawn(Arc::clone(&app.authenticator).run().boxed());
                 running.spawn(
                     peer_reads::run(app.clone(), Arc::clone(&features.read_notices)).boxed(),
                 );
 
-                // Clients
+                // The task that tracks and limits clients.
                 running.spawn(
                     Arc::clone(&app.activity).run(app.node.clone(), app.reader.clone()).boxed(),
                 );
 
-                // Peers
+                // Tasks that probe and check the other members.
                 let probing = probe::run(app.clone(), Arc::clone(probes), reply_observer(features));
                 running.spawn_on(probing.boxed(), app.node.runtime());
                 running.spawn(version::run(app.clone(), Arc::clone(probes)).boxed());
@@ -80,17 +81,17 @@ impl Tasks {
                         .spawn(corruption::compare_after_compactions(app.clone(), every).boxed());
                 }
 
-                // Space
+                // Tasks that manage the store's space.
                 let mode = app.limits.auto_compaction;
                 running.spawn(compact::run(app.node.clone(), app.reader.clone(), mode).boxed());
                 running
                     .spawn(alarm::run(app.clone(), Arc::clone(space), Arc::clone(probes)).boxed());
                 running.spawn(reclaim::run(app.clone(), Arc::clone(space)).boxed());
 
-                // Migration
+                // The task that checks peer URLs during a migration.
                 running.spawn(proxies::run(Arc::clone(migration), Arc::clone(probes)).boxed());
 
-                // Backups
+                // Tasks that make backups.
                 if let Some(backups) = backups {
                     running.spawn(backups.schedule);
                     running.spawn(backups.stand_by);
@@ -101,18 +102,18 @@ impl Tasks {
                     }
                 }
 
-                // Diagnostics
+                // Tasks that record diagnostics.
                 running.spawn(Arc::clone(&features.reporter).run().boxed());
                 if let Some(events) = &features.events {
                     running.spawn(events.clone().run().boxed());
                 }
             }
             Stage::Serving { watch, has_open_window } => {
-                // etcd's API
+                // Tasks of etcd's watch API.
                 running.spawn(watch.hub);
                 running.spawn(watch.stats);
 
-                // Migration
+                // Tasks of the migration from etcd.
                 if has_open_window {
                     let ending = publish_after_window(
                         Arc::clone(migration),
@@ -126,7 +127,7 @@ impl Tasks {
                     serving.spawn(comparing.map(|difference| Err(difference.into())).boxed());
                 }
 
-                // Diagnostics
+                // The task that emits events for membership and alarm changes.
                 serving.spawn(changes::run(Arc::clone(migration)).map(Ok).boxed());
             }
         }
@@ -170,7 +171,8 @@ fn reply_observer(features: &Features) -> ReplyObserver {
     })
 }
 
-/// Waits for the end of the rollback window, and then publishes that this member runs Kelson for good.
+/// Waits for the end of the rollback window, and then publishes that this member runs Kelson
+/// permanently.
 async fn publish_after_window(migration: Arc<Migration>, probes: Arc<Probes>, config: Config) {
     rollback::until_ended(&migration).await;
     publish(&migration.app, &probes, &config).await;

@@ -30,14 +30,14 @@ const ROOT: &str = "/_etcd/registry";
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(32);
 
-/// Most registrations that are read; far more than a cluster has members.
+/// The maximum number of registrations that are read. It is far above the size of any cluster.
 const REGISTERED_MAX: i64 = 1000;
 
 /// Registers this member and waits until the cluster is complete.
 ///
 /// # Errors
-/// The service does not know the token, the cluster is full, or a registration is invalid. If the
-/// service does not answer, the member retries forever, as in etcd.
+/// The token is not registered at the service, the cluster is full, or a registration is invalid.
+/// If the service does not answer, the member retries forever, as in etcd.
 ///
 /// # Cancel safety
 /// If dropped, a registration that was already written remains.
@@ -65,7 +65,7 @@ pub(crate) async fn discover(config: &Config) -> Result<InitialMembers, Discover
 /// One registered member.
 struct Registration {
     id: String,
-    /// `name=url,name=url`.
+    /// The member's peer URLs, in the form `name=url,name=url`.
     text: String,
     at: i64,
 }
@@ -127,7 +127,7 @@ impl<'a> DiscoverySession<'a> {
             cert_file: config.discovery_cert.clone(),
             key_file: config.discovery_key.clone(),
             trusted_ca_file,
-            // Without a CA file, this accepts any certificate.
+            // Without a CA file, `auto_tls` makes the dialer accept any certificate.
             auto_tls: skips_verification,
             ..TlsSettings::default()
         };
@@ -136,7 +136,7 @@ impl<'a> DiscoverySession<'a> {
         Ok(Self { config, channel, id, text: texts.join(",") })
     }
 
-    /// Repeats a step until it succeeds or fails for good.
+    /// Repeats a step until it succeeds or fails permanently.
     async fn retry<T, F>(&self, step: impl Fn() -> F) -> Result<T, DiscoveryError>
     where
         F: Future<Output = Result<T, StepError>>,
