@@ -1,6 +1,7 @@
-//! The record of what has happened to this member and its cluster. An event is a line of the log with the
-//! fields `event`, a code, and `detail`, a sentence. So each is told once, in any crate, and its message can
-//! keep etcd's words. `member-id` says whom it is about, `term` which election, and `cause` why.
+//! The event log, which records what has happened to this member and its cluster. An event is a log
+//! line with the fields `event` (a code) and `detail` (a sentence). Any crate can therefore emit an
+//! event with a single log line, and the line's message can keep etcd's wording. The optional field
+//! `member-id` names the affected member, `term` the election, and `cause` the reason.
 //! docs/reference/DIAGNOSTICS.md lists the codes.
 
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use tokio::sync::Notify;
 /// The events of this member, the oldest first.
 struct Record {
     all: Vec<Event>,
-    /// The events that the file lacks.
+    /// The events that have not been written to the event file yet.
     unwritten: Vec<Event>,
 }
 
@@ -23,19 +24,19 @@ struct Record {
 static RECORD: Mutex<Record> = Mutex::new(Record { all: Vec::new(), unwritten: Vec::new() });
 static ADDED: Notify = Notify::const_new();
 
-/// Tells an event. `words` are the message of its line.
+/// Emits an event. `words` is the message of the log line.
 pub(crate) fn tell(code: &str, member: Option<u64>, words: &str, detail: &str) {
     let member = member.map(|id| format!("{id:x}"));
     tracing::info!(event = code, "member-id" = member, detail, "{words}");
 }
 
-/// As [`tell`], for something that has failed.
+/// Like [`emit`], but emits the event as a warning, for a failure or a problem.
 pub(crate) fn tell_trouble(code: &str, member: Option<u64>, words: &str, detail: &str) {
     let member = member.map(|id| format!("{id:x}"));
     tracing::warn!(event = code, "member-id" = member, detail, "{words}");
 }
 
-/// Keeps the event that a line of the log tells. Never waits for the disk.
+/// Records the event that is described by the fields of a log line. This never waits for the disk.
 pub(crate) fn record(fields: &Map<String, Value>, is_trouble: bool) {
     let text = |name| fields.get(name).and_then(Value::as_str).unwrap_or_default();
     let event = Event {
@@ -63,7 +64,7 @@ pub(crate) fn begin(member_dir: &Path, name: &str, id: u64) -> EventFile {
     let is_end = |event: &Event| [STOP, RESTORE].contains(&&event.code[..]);
     let is_orderly =
         earlier.iter().rfind(|event| event.is_start() || is_end(event)).is_none_or(is_end);
-    // The command has had no log of this member to write to.
+    // The restore command could not write to this member's log, so the restore is logged now.
     if let Some(Event { text, .. }) = last.filter(|event| event.code == RESTORE) {
         tracing::info!(detail = text, "the data of this member were restored");
     }
@@ -76,7 +77,8 @@ pub(crate) fn begin(member_dir: &Path, name: &str, id: u64) -> EventFile {
         tell_trouble(CRASH, None, words, &format!("{start}, after it was killed or has crashed"));
     }
     let Record { all, unwritten } = &mut *RECORD.lock();
-    // A takeover, or the election of an only voter, is told before the start that it is a part of.
+    // A takeover, or the election of a single voter, is emitted before the start event although it
+    // is a part of the start. Move the start event to the front.
     if let Some(at) = unwritten.iter().position(|it| it.is_start()) {
         unwritten[at].unix_ms = unwritten[0].unix_ms;
         unwritten[..=at].rotate_right(1);
@@ -95,7 +97,7 @@ pub(crate) struct EventFile {
 }
 
 impl EventFile {
-    /// Also returns the events in the file.
+    /// Opens the event file, and returns it with the events that it already contains.
     fn open(member_dir: &Path) -> (Self, Vec<Event>) {
         let path = member_dir.join("events");
         let earlier = read_file(&path).map(|stored| stored.events).unwrap_or_else(|error| {
@@ -113,7 +115,7 @@ impl EventFile {
         }
     }
 
-    /// Writes the events that the file lacks.
+    /// Writes the events that are not in the file yet.
     pub(crate) async fn flush(&self) {
         let file = self.clone();
         drop(tokio::task::spawn_blocking(move || file.write()).await);

@@ -55,7 +55,8 @@ const MUTE_TARGETS: [&str; 3] =
 /// Target of the error that ends the process. Its lines have the level `fatal`, as in etcd.
 pub const FATAL: &str = "fatal";
 
-/// The last lines, for `kelson diagnose`, and their limits in number and in characters.
+/// The most recent log lines, which `kelson diagnose` collects. The constants below limit the
+/// number of lines and the characters per line.
 static RECENT: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 const RECENT_LINES: usize = 1000;
 const RECENT_LINE_MAX: usize = 2000;
@@ -141,7 +142,7 @@ fn install(layer: ZapLayer, level: &str) {
         tracing_subscriber::registry().with(layer.with_filter(filter)).with(events).try_init();
 }
 
-/// Passes events to their record, at any `--log-level`.
+/// Passes the log lines that are events to the event log, at any `--log-level`.
 struct EventLayer;
 
 impl<S: Subscriber> Layer<S> for EventLayer {
@@ -161,7 +162,7 @@ fn open(name: &str, rotation: Option<Rules>) -> io::Result<LogOutput> {
         path => {
             let path = path.strip_prefix("file://").unwrap_or(path);
             let named = |error: io::Error| io::Error::new(error.kind(), format!("{path}: {error}"));
-            // A link such as /dev/stdout must stay where it is.
+            // A symbolic link such as /dev/stdout must not be rotated.
             let may_move = fs::symlink_metadata(path).ok().is_none_or(|found| found.is_file());
             match rotation.filter(|_| may_move) {
                 Some(rules) => {
@@ -190,7 +191,7 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
             console_line(event.metadata(), &time, fields)
         };
         remember(&line);
-        // The process may end after an error.
+        // Wait longer for an error to be written, because the process may exit right after it.
         let is_error = *event.metadata().level() == Level::ERROR;
         self.writer.write(line, Duration::from_millis(if is_error { 1000 } else { 20 }));
     }
@@ -272,7 +273,8 @@ fn level(metadata: &Metadata<'_>) -> &'static str {
     }
 }
 
-/// `dir/file.rs:NN`: the last two parts of the path, as in zap.
+/// Formats the source location as `dir/file.rs:NN`, with the last two parts of the path, as etcd's
+/// logger zap does.
 fn caller(metadata: &Metadata<'_>) -> String {
     let file = metadata.file().unwrap_or("unknown");
     let mut parts = file.rsplitn(3, '/');

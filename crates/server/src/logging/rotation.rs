@@ -1,6 +1,6 @@
-//! `--enable-log-rotation`: begins a new log file when the present one is full, and compresses or
-//! removes the full ones. Settings and file names are those of etcd, so the files that it has left are
-//! tidied, too.
+//! `--enable-log-rotation`: starts a new log file when the current file is full, and compresses or
+//! removes the rotated files. The settings and file names are etcd's, so the files that etcd has
+//! left are cleaned up too.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -14,21 +14,21 @@ use flate2::write::GzEncoder;
 use kelson_report::text::timestamp;
 use serde::Deserialize;
 
-/// The size of a file if `maxsize` is 0. Unit: MiB.
+/// The maximum size of a file if `maxsize` is 0. Unit: MiB.
 const SIZE_DEFAULT: u32 = 100;
 const DAY: Duration = Duration::from_secs(86_400);
-/// The time in the name of a full file; each 0 stands for a digit.
+/// The pattern of the timestamp in the name of a rotated file. Each 0 stands for a digit.
 const STAMP: &str = "0000-00-00T00-00-00.000";
 
 /// The value of `--log-rotation-config-json`.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Rules {
-    /// Unit: MiB.
+    /// The size at which a log file is rotated. Unit: MiB.
     maxsize: u32,
-    /// Days for which a full file stays; no limit unless it is positive.
+    /// The number of days for which a rotated file is kept. Zero or less means no limit.
     maxage: i64,
-    /// Number of full files that stay; all unless it is positive.
+    /// The number of rotated files that are kept. Zero or less keeps all files.
     maxbackups: i64,
     pub(super) localtime: bool,
     compress: bool,
@@ -36,7 +36,8 @@ pub(super) struct Rules {
 
 impl Rules {
     pub(super) fn parse(json: &str) -> serde_json::Result<Self> {
-        // Go ignores the case of keys, and no value is a text.
+        // Go's JSON parser ignores the case of keys. Lowercasing the whole text is safe, because no
+        // value is a string.
         serde_json::from_str(&json.to_ascii_lowercase())
     }
 
@@ -50,8 +51,9 @@ pub(super) struct RotatingFile {
     size_max: u64,
     file: File,
     len: u64,
-    /// Tells the outcome of a rotation to a thread, which tidies the full files or logs the failure. No line
-    /// waits for the former, and the latter needs the lock around this file.
+    /// Sends the result of each rotation to a thread, which cleans up the rotated files or logs the
+    /// failure. Log lines must not wait for the cleanup, and logging the failure needs the lock
+    /// that guards this file.
     tidy: SyncSender<io::Result<()>>,
     is_failure_told: bool,
 }
@@ -80,7 +82,8 @@ impl RotatingFile {
         })
     }
 
-    /// If no new file can be begun, the line goes to the present one, and the next line tries again.
+    /// Writes a line, after rotating the file if it is full. If the rotation fails, the line goes
+    /// to the current file, and the next line retries the rotation.
     pub(super) fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
         if self.len > 0 && self.len + line.len() as u64 > self.size_max {
             let rotated = self.rotate();
@@ -101,7 +104,7 @@ impl RotatingFile {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         match fs::rename(&self.path, full) {
-            // Somebody has moved or removed it.
+            // Another program has moved or removed the log file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => renamed?,
         }
@@ -119,21 +122,23 @@ fn stamp(time: SystemTime) -> String {
     timestamp(time)[..STAMP.len()].replace(':', "-")
 }
 
-/// What stands before and after the time in the name of a full file: `etcd-` and `.log` for `etcd.log`.
+/// Returns the text before and after the timestamp in the name of a rotated file: `etcd-` and
+/// `.log` for `etcd.log`.
 fn around_stamp(path: &Path) -> (String, String) {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let (stem, ending) = name.split_at(name.rfind('.').unwrap_or(name.len()));
     (format!("{stem}-"), ending.to_owned())
 }
 
-/// Other files are not the log's, and must not be deleted.
+/// Whether `text` is a valid timestamp. Files without one do not belong to the log, and must not be
+/// deleted.
 fn is_stamp(text: &str) -> bool {
     text.replace(|letter: char| letter.is_ascii_digit(), "0") == STAMP
         && jiff::civil::DateTime::strptime("%FT%H-%M-%S%.f", text).is_ok()
 }
 
-/// The full files, each with the time of its last change and the time in its name; the newest first. The
-/// names do not tell the order, because etcd may have written local times.
+/// Returns the rotated files, the newest first, each with its modification time and the timestamp
+/// in its name. The names cannot be used for sorting, because etcd may have written local times.
 fn full_files(path: &Path) -> io::Result<Vec<(SystemTime, String, PathBuf)>> {
     let (before, after) = around_stamp(path);
     let mut found = Vec::new();
@@ -155,7 +160,7 @@ fn full_files(path: &Path) -> io::Result<Vec<(SystemTime, String, PathBuf)>> {
 
 fn tidy_up(path: &Path, rules: Rules, now: SystemTime) -> io::Result<()> {
     let exceeds = |value: u64, limit: i64| limit > 0 && value > limit.unsigned_abs();
-    // A file whose compression was cut has two names, and counts once.
+    // A file whose compression was interrupted exists under two names, and is counted once.
     let mut seen = BTreeSet::new();
     for (changed, stamp, file) in full_files(path)? {
         seen.insert(stamp);
@@ -215,7 +220,7 @@ mod tests {
     #[test]
     fn a_failed_rotation_loses_no_line_and_is_told_once() {
         let dir = tempfile::tempdir().expect("a directory");
-        // The name of a full file would be too long.
+        // With the timestamp added, the file name is too long, so the rotation fails.
         let path = dir.path().join("a".repeat(250));
         let (tidy, told) = sync_channel(9);
         let mut file = RotatingFile {
@@ -233,7 +238,7 @@ mod tests {
         let day = |number| SystemTime::UNIX_EPOCH + DAY * number;
         let full =
             |hour: u8, ending: &str| format!("etcd-1970-01-01T{hour:02}-00-00.000.log{ending}");
-        // The oldest has the latest name, as after a change of the time zone.
+        // The oldest file has the latest timestamp in its name, as after a change of the time zone.
         let files = [(full(9, ""), 2), (full(1, ".gz"), 7), (full(2, ""), 8), (full(2, ".gz"), 9)];
         let others = ["etcd-notes.log".to_owned(), "etcd.log".to_owned(), full(3, ".mine")]
             .map(|name| (name, 1));

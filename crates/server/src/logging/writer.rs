@@ -1,5 +1,6 @@
-//! Writes the lines on a thread of its own, so that a stalled disk or an unread pipe stops no request.
-//! Callers wait for their line while the output keeps up, so that none is missing after a crash.
+//! Writes log lines on a separate thread, so that a stalled disk or an unread pipe blocks no
+//! request. As long as the output keeps up, callers wait until their line is written, so that no
+//! line is missing after a crash.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// Beyond this, lines are dropped and counted. Unit: bytes.
+/// When the queue exceeds this size, further lines are dropped and counted. Unit: bytes.
 const QUEUE_BYTES: usize = 4 << 20;
 
 #[derive(Default)]

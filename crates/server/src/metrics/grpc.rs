@@ -128,7 +128,7 @@ const SHOWN_WHEN_USED: &[(&str, &[(&str, &str)])] = &[
 
 /// The metrics of one method. They are looked up once, so that a call costs a few atomic additions.
 pub(crate) struct MethodMetrics {
-    /// `/service/method`.
+    /// The HTTP/2 path of the method, `/service/method`.
     pub path: String,
     /// `unary`, `server_stream` or `bidi_stream`.
     pub kind: &'static str,
@@ -147,7 +147,7 @@ pub(crate) struct MethodMetrics {
 }
 
 impl MethodMetrics {
-    /// The last part of the path.
+    /// Returns the name of the method, which is the last part of the path.
     pub(crate) fn name(&self) -> &str {
         let slash = self.path.bytes().rposition(|byte| byte == b'/');
         &self.path[slash.map_or(0, |at| at + 1)..]
@@ -155,7 +155,7 @@ impl MethodMetrics {
 }
 
 /// Methods whose duration is measured here, and etcd's value of the label `type`. The KV service
-/// measures transactions, because etcd tells apart those that only read.
+/// measures transactions, because etcd labels read-only transactions separately.
 const TIMED: [(&str, &str); 24] = [
     ("Range", "Range"),
     ("Put", "Put"),
@@ -187,13 +187,13 @@ const TIMED: [(&str, &str); 24] = [
 pub(crate) struct GrpcMetrics {
     /// `etcd_server_request_duration_seconds` of transactions.
     pub txn: OutcomeDurations,
-    /// The same for transactions that only read.
+    /// `etcd_server_request_duration_seconds` of read-only transactions.
     pub read_only_txn: OutcomeDurations,
     families: GrpcFamilies,
     methods: HashMap<String, GrpcMethod, RandomState>,
 }
 
-/// One method. Its metrics are created when they first appear.
+/// One gRPC method. Its metrics are created on first use.
 struct GrpcMethod {
     kind: &'static str,
     service: &'static str,
@@ -232,8 +232,8 @@ impl GrpcMetrics {
         made
     }
 
-    /// Returns the metrics of a path. `None` if no service has it: such calls are not counted, so
-    /// that clients cannot grow the registry.
+    /// Returns the metrics of a path. Returns `None` if no service has that path. Such calls are
+    /// not counted, so that clients cannot grow the registry.
     #[must_use]
     pub(crate) fn method(&self, path: &str) -> Option<&Arc<MethodMetrics>> {
         let GrpcMethod { kind, service, name, metrics } = self.methods.get(path)?;

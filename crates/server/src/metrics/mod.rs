@@ -41,7 +41,8 @@ pub(crate) struct Metrics {
     /// `etcd_server_range_duration_seconds{success}`: range reads, without the wait for consensus.
     pub server_range_duration: OutcomeDurations,
 
-    /// The part of `etcd_server_slow_apply_total` that is no command.
+    /// The number of slow reads. `etcd_server_slow_apply_total` is the sum of these and the slow
+    /// commands.
     pub(crate) slow_reads: AtomicU64,
 
     /// `etcd_network_server_stream_failures_total{Type,API}`.
@@ -60,7 +61,8 @@ pub(crate) struct Metrics {
     pub disk_backend_defrag_duration: Histogram,
     /// `etcd_disk_backend_snapshot_duration_seconds`: Maintenance.Snapshot, first byte to last.
     pub disk_backend_snapshot_duration: Histogram,
-    /// `etcd_disk_backend_commit_duration_seconds`: the last step of each checkpoint, which commits it.
+    /// `etcd_disk_backend_commit_duration_seconds`: the last step of each checkpoint, which commits
+    /// it.
     pub disk_backend_commit_duration: Histogram,
     /// `etcd_disk_defrag_inflight`.
     pub disk_defrag_inflight: IntGauge,
@@ -199,8 +201,8 @@ impl Metrics {
         MetricFactory { registry: &self.registry }
     }
 
-    /// Counts a stream whose next request cannot be read. As in etcd, it is no failure if the client
-    /// has canceled the stream or disconnected.
+    /// Counts a stream whose next request cannot be read. As in etcd, it does not count as a
+    /// failure if the client has canceled the stream or disconnected.
     pub(crate) fn count_unreadable(&self, api: &str, code: Code) {
         if !matches!(code, Code::Cancelled | Code::Unknown) {
             self.network_server_stream_failures.with_label_values(&["receive", api]).inc();
@@ -221,8 +223,9 @@ impl Metrics {
     }
 }
 
-/// Durations of successful and failed operations. As in etcd, each of the two histograms appears
-/// with its first duration. It is looked up once, so that an observation is cheap.
+/// The durations of successful and of failed operations. As in etcd, each of the two histograms is
+/// exported from its first observation on. Each histogram is looked up only once, so that an
+/// observation is cheap.
 pub(crate) struct OutcomeDurations {
     family: HistogramVec,
     labels: Vec<String>,
@@ -231,7 +234,8 @@ pub(crate) struct OutcomeDurations {
 }
 
 impl OutcomeDurations {
-    /// Takes the histograms of one operation. `labels` are all labels but the last one, `success`.
+    /// Selects the two histograms of one operation. `labels` holds the values of all labels except
+    /// the last, `success`.
     fn new(family: &HistogramVec, labels: &[&str]) -> Self {
         Self {
             family: family.clone(),
@@ -257,8 +261,8 @@ impl OutcomeDurations {
         times.observe(took.as_secs_f64());
     }
 
-    /// Records an operation when the returned value is dropped. It begins now, and counts as failed
-    /// unless it ends with [`RunningOperation::succeed`].
+    /// Starts timing an operation, which is recorded when the returned value is dropped. The
+    /// operation counts as failed unless [`RunningOperation::succeed`] is called.
     pub(crate) fn start(&self) -> RunningOperation<'_> {
         RunningOperation { durations: self, start: Instant::now(), is_success: false }
     }

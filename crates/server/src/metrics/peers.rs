@@ -1,5 +1,5 @@
 //! Metrics of the traffic between members, with etcd's names. Labels such as `To` hold member ids
-//! in lower-case hexadecimal. `scrape` sets those that are not counted as events happen.
+//! in lower-case hexadecimal. `scrape` sets the metrics that are not counted as events happen.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

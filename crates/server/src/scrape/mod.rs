@@ -28,8 +28,8 @@ pub(crate) struct Sources {
     pub(crate) migration: Arc<Migration>,
 }
 
-/// The text of `/metrics`. `sources` is `None` while the member is starting. `shows_prefixes` says whether
-/// the reader may know the names of keys.
+/// The text of `/metrics`. `sources` is `None` while the member is starting. `shows_prefixes` says
+/// whether the reader may see the names of keys.
 pub(crate) fn page(
     metrics: &Metrics,
     sources: Option<&Sources>,
@@ -222,7 +222,7 @@ fn store(families: &mut MetricFamilies, app: &App) {
     for took in reader.take_checkpoints() {
         app.metrics.disk_backend_commit_duration.observe(took.as_secs_f64());
     }
-    // As in etcd, -1 means no quota. With 0, its alerts would divide by zero.
+    // As in etcd, -1 means no quota. With 0, etcd's standard alerts would divide by zero.
     let quota = app.limits.quota_backend_bytes.max(-1);
     families.gauge(
         "etcd_server_quota_backend_bytes",
@@ -277,7 +277,8 @@ fn store(families: &mut MetricFamilies, app: &App) {
         "The total size of put kv pairs seen by this member.",
         stats.put_bytes as f64,
     );
-    // etcd always has one open. Here that is the pin of the watch hub, which holds none while it sleeps.
+    // etcd always has one open read transaction. Its counterpart here is the pin of the watch hub,
+    // which is released while the hub is idle, so one is added in that case.
     let pins = reader.open_pins() + usize::from(!reader.feed().is_followed());
     families.gauge(
         "etcd_mvcc_db_open_read_transactions",
@@ -293,7 +294,7 @@ fn store(families: &mut MetricFamilies, app: &App) {
         ("etcd_mvcc_delete_total", "Total number of deletes seen by this member.", stats.deletes),
         ("etcd_mvcc_range_total", "Total number of ranges seen by this member.", stats.ranges),
         ("etcd_mvcc_txn_total", "Total number of txns with several operations.", stats.txns),
-        // Zabbix's template for etcd reads it without a fallback.
+        // Zabbix's template for etcd requires this metric and has no fallback.
         (
             "etcd_debugging_store_expires_total",
             "Expired keys of the v2 store: 0, as in etcd 3.7.",
@@ -348,7 +349,7 @@ fn times(families: &mut MetricFamilies, times: &StoreTimes) {
     );
 }
 
-/// As in etcd, every member counts the leases of all.
+/// Adds the lease metrics. As in etcd, every member counts the leases of the whole cluster.
 fn leases(families: &mut MetricFamilies, times: &StoreTimes) {
     let granted = times.applied("LeaseGrant");
     let revoked = times.applied("LeaseRevoke");

@@ -1,4 +1,4 @@
-//! Metrics of what fills the store, and of the budget of clients.
+//! Metrics of the store's usage by key prefix, and of the memory budget of clients.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -8,7 +8,7 @@ use kelson_storage::Figures;
 use super::{MetricFamilies, labels};
 use crate::app::App;
 
-/// Number of the largest kinds that have metrics.
+/// The number of key prefixes that are exported as metrics. The largest prefixes are chosen.
 const KINDS_MAX: usize = 64;
 
 pub(super) fn kinds(families: &mut MetricFamilies, app: &App) {
@@ -28,7 +28,8 @@ pub(super) fn kinds(families: &mut MetricFamilies, app: &App) {
     add("kelson_prefix_history_bytes", "Size of these revisions.", |figures| figures.history_bytes);
 }
 
-/// The labels name clients and prefixes, so this metric is for the same scrapers as [`kinds`].
+/// Adds the counts of delayed and refused calls. The labels contain clients and prefixes, so only
+/// the scrapers that may see [`kinds`] get this metric.
 pub(super) fn limited_calls(families: &mut MetricFamilies, app: &App) {
     let series = app.activity.budget.limited.rows().into_iter().map(|row| {
         let (outcome, resource) = row.limit.names();
