@@ -1,6 +1,6 @@
-//! Controls failpoints (feature `failpoints`): arms those in `GOFAIL_FAILPOINTS` at startup and
-//! serves gofail's HTTP protocol on the address in `GOFAIL_HTTP`. The server has its own thread and
-//! runtime, so it answers even while the member sleeps at a failpoint.
+//! Controls failpoints (feature `failpoints`): arms the failpoints in `GOFAIL_FAILPOINTS` at
+//! startup and serves gofail's HTTP protocol on the address in `GOFAIL_HTTP`. The server has its
+//! own thread and runtime, so it answers even while the member sleeps at a failpoint.
 
 use std::convert::Infallible;
 use std::io;
@@ -14,7 +14,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kelson_storage::failpoint::{self, FailpointError};
 
-/// Longest term that a request may set.
+/// The maximum length of a failpoint term (gofail's action expression) in a request.
 const TERM_BYTES_MAX: usize = 4096;
 
 /// Why the failpoints cannot be controlled.
@@ -28,7 +28,7 @@ pub enum FailpointsStartError {
     Listen {
         /// The address in `GOFAIL_HTTP`.
         address: String,
-        /// Why.
+        /// The I/O error that prevented the start.
         source: io::Error,
     },
 }
@@ -57,7 +57,7 @@ pub fn start() -> Result<(), FailpointsStartError> {
 async fn accept(listener: TcpListener) {
     let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
     while let Ok((stream, _)) = listener.accept().await {
-        // One connection at a time is enough, and this way they cannot pile up.
+        // Serving one connection at a time is enough, and keeps connections from accumulating.
         let connection = hyper::server::conn::http1::Builder::new()
             .keep_alive(false)
             .serve_connection(TokioIo::new(stream), service_fn(answer));

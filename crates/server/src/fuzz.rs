@@ -1,6 +1,6 @@
-//! Bodies of the fuzz targets for requests, credentials, the JSON gateway and changes between backups.
-//! They check that no input makes validation panic, that a valid request survives the encoding for the
-//! log, and that the gateway can parse the JSON that it produces for a request.
+//! Bodies of the fuzz targets for requests, credentials, the JSON gateway and changes between
+//! backups. They check that no input makes validation panic, that a valid request survives the
+//! encoding for the log, and that the gateway can parse the JSON that it produces for a request.
 
 use kelson_api::Message;
 use kelson_api::command::command::Op;
@@ -23,7 +23,7 @@ use crate::space::cost;
 /// would propose for it, or `None` if the request is refused or only reads.
 ///
 /// # Panics
-/// One of the properties above does not hold.
+/// One of the properties in the module's documentation does not hold.
 #[must_use]
 pub fn wire_to_command(data: &[u8]) -> Option<Command> {
     let (&kind, bytes) = data.split_first()?;
@@ -55,7 +55,7 @@ pub fn auth_token(data: &[u8]) {
 /// Returns the number of accepted blocks.
 ///
 /// # Panics
-/// A block that was accepted is another one after it was written again.
+/// An accepted block changes when it is encoded and decoded again.
 #[must_use]
 pub fn backup_changes(data: &[u8]) -> usize {
     changes::fuzz(data)
@@ -68,7 +68,7 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 /// second the size of the chunks. Returns the number of requests in the body.
 ///
 /// # Panics
-/// One of the properties above does not hold.
+/// One of the properties in the module's documentation does not hold.
 #[must_use]
 pub fn gateway_json(data: &[u8]) -> usize {
     let [path, size, body @ ..] = data else { return 0 };

@@ -273,7 +273,7 @@ async fn the_gateways_certificate_is_nobodys() {
     assert_eq!(said(through), "etcdserver: user name is empty");
 }
 
-/// Recorded from etcd 3.7.3.
+/// The response body with which the gateway refuses such a client, as recorded from etcd 3.7.3.
 const IGNORED: &str = "CommonName of client sending a request against gateway will be ignored and not \
                        used as expected\n";
 

@@ -511,7 +511,8 @@ async fn maintenance_speaks_of_this_member() {
 
 /// Adds a learner, removes it and adds it again. Member ids depend on the URLs and the current
 /// second, so within one second the new member gets the id of the removed one and is refused. If
-/// the second changes in between, it is added, and the function removes that one and tries again.
+/// the second changes in between, the new member is added, and the function removes it and tries
+/// again.
 async fn add_what_was_removed(cluster: &mut ClusterClient<Channel>) -> Option<Status> {
     let peer_ur_ls = vec!["http://127.0.0.1:10".to_owned()];
     let add = MemberAddRequest { peer_ur_ls, is_learner: true };

@@ -425,7 +425,8 @@ async fn silent_clients_do_not_hold_up_others() {
         }
         let started = Instant::now();
         assert!(is_let_in(&server, client(&ca.pem, None)).await);
-        // Well below the ten seconds after which the server disconnects silent clients.
+        // The limit is well below the ten seconds after which the server disconnects silent
+        // clients.
         if started.elapsed() < Duration::from_secs(8) {
             return;
         }

@@ -54,7 +54,7 @@ fn serve(config: &Config, rules: ConnectionRules) -> SocketAddr {
 }
 
 /// Connects like another member and sends `message` after the beginning of HTTP/2. Returns what the
-/// listener answers until it contains `until`, or until the connection ends.
+/// listener answers until the answer contains `until`, or until the connection ends.
 async fn ask(
     address: SocketAddr,
     (pair, authority): (&str, &str),
@@ -85,8 +85,8 @@ async fn ask(
     Ok(answer)
 }
 
-/// Whether the listener accepts a client with this certificate. It then sends its HTTP/2 settings,
-/// a frame of type 4.
+/// Whether the listener accepts a client with this certificate. If so, the listener sends its
+/// HTTP/2 settings, a frame of type 4.
 async fn is_served(address: SocketAddr, pair: &str, authority: &str) -> Result<(), String> {
     match ask(address, (pair, authority), b"", b"\x04\0\0\0\0\0").await {
         Ok(answer) if !answer.is_empty() => Ok(()),
@@ -201,7 +201,7 @@ async fn keys_of_every_kind_are_taken() {
     }
 }
 
-/// Pods of a StatefulSet have such names.
+/// The pods of a StatefulSet have names like `m0.etcd`, which `*.etcd` must match.
 #[tokio::test]
 async fn a_wildcard_may_stand_before_a_single_label() {
     let file = tempfile::NamedTempFile::new().expect("a file");

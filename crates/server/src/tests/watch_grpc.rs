@@ -37,7 +37,8 @@ struct Member {
     _dir: tempfile::TempDir,
 }
 
-/// A member that still writes while its directory is removed ends the process.
+/// Shuts the member down first, because a member that writes while its directory is being removed
+/// ends the process.
 impl Drop for Member {
     fn drop(&mut self) {
         let stopped = self.node.clone().shutdown();

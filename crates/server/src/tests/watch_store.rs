@@ -167,7 +167,7 @@ fn mod_revision(event: &Event) -> i64 {
 
 const RANGES: [(&str, &str); 4] = [("/k0/", "/k00"), ("/k1/7", ""), ("", "\0"), ("/k2/", "\0")];
 
-/// One change in each of the ranges.
+/// The last write of the test, which changes a key in each of the watched ranges.
 const LAST: [Change<'static>; 3] =
     [("/k0/last", Some("x")), ("/k1/7", Some("x")), ("/k2/last", Some("x"))];
 

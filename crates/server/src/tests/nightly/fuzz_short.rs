@@ -1,6 +1,6 @@
-//! Runs the fuzz targets `wire_to_command`, `gateway_json`, `backup_changes` and `auth_token` on fixed
-//! seeds for a limited time. Commands that pass `wire_to_command` are also applied to a store, which must not
-//! fail and whose revision must not go back.
+//! Runs the fuzz targets `wire_to_command`, `gateway_json`, `backup_changes` and `auth_token` on
+//! fixed seeds for a limited time. Commands that pass `wire_to_command` are also applied to a
+//! store, which must not fail and whose revision must not go back.
 //!
 //! `KELSON_FUZZ_SECONDS` sets the time, `KELSON_FUZZ_SEED` repeats one seed.
 
@@ -21,7 +21,7 @@ use kelson_storage::{DataDir, LogId, Options, Reply, Store};
 
 use crate::fuzz::{auth_token, backup_changes, gateway_json, wire_to_command};
 
-/// Random requests. The same seed produces the same ones.
+/// A generator of random requests. The same seed produces the same requests.
 struct Random(fastrand::Rng);
 
 impl Random {
@@ -37,7 +37,8 @@ impl Random {
         self.below(of) == 0
     }
 
-    /// A few keys, so that requests affect each other. Sometimes an empty or unusual one.
+    /// Returns one of a few keys, so that requests affect each other. Sometimes the key is empty or
+    /// unusual.
     fn key(&mut self) -> Bytes {
         match self.below(12) {
             0 => Bytes::new(),
@@ -140,8 +141,8 @@ impl Random {
             5 => LeaseGrantRequest { ttl: self.number(), id: self.number() }.encode_to_vec(),
             6 => LeaseRevokeRequest { id: self.number() }.encode_to_vec(),
             _ => {
-                // Few of these requests raise an alarm: the store refuses writes until it is
-                // cleared.
+                // Only few of these requests raise an alarm, because the store refuses writes until
+                // the alarm is cleared.
                 let action = self.below(4) as i32;
                 let alarm = self.below(30) as i32;
                 AlarmRequest { action, member_id: self.below(2), alarm }.encode_to_vec()
@@ -295,13 +296,13 @@ fn bodies_for_the_gateway_are_refused_or_read() {
 }
 
 impl Random {
-    /// A protobuf field with a number.
+    /// Appends a protobuf field with a random number to `out`.
     fn number_field(&mut self, tag: u8, out: &mut Vec<u8>) {
         let number = if self.chance(20) { 255 } else { self.below(8) as u8 };
         out.extend([tag << 3, number & 0x7f]);
     }
 
-    /// A protobuf field with these bytes.
+    /// Appends a protobuf field with `bytes` to `out`. Its length prefix is sometimes wrong.
     fn bytes_field(&mut self, tag: u8, bytes: &[u8], out: &mut Vec<u8>) {
         let len = if self.chance(100) { self.below(128) as u8 } else { bytes.len() as u8 };
         out.extend([tag << 3 | 2, len]);

@@ -75,7 +75,7 @@ impl Totals {
 /// A watcher and what it has received so far.
 struct Seen {
     request: WatchCreateRequest,
-    /// The first revision it should receive, known once the watcher is created.
+    /// The first revision that the watcher should receive. It is known once the watcher is created.
     from: i64,
     events: Vec<Event>,
     /// The last response was a fragment, and the rest has not arrived yet.
@@ -123,7 +123,8 @@ async fn run(seed: u64) -> Totals {
     }
     let mut totals =
         Totals { overflows: world.hub.stats().streams_overflowed(), ..Totals::default() };
-    // A hub that is behind may still queue events that a complete stream has no use for.
+    // A lagging hub may still queue events for a stream that already has all its events, so repeat
+    // until the queues are empty.
     let started = tokio::time::Instant::now();
     loop {
         for stream in &mut streams {

@@ -317,7 +317,8 @@ async fn progress_needs_watchers() {
     assert_silent(&mut client).await;
 }
 
-/// The hub's answer waits behind large events while another watcher reads newer ones from history.
+/// The hub's answer waits behind large events while another watcher reads newer events from
+/// history.
 #[tokio::test]
 async fn progress_is_never_behind_an_event_that_was_sent() {
     let world = World::new(1, Tuning::default());

@@ -1,4 +1,5 @@
-//! What a watcher gets while it or another one on its stream falls behind.
+//! Tests of the events that a watcher receives while it or another watcher on its stream falls
+//! behind.
 
 use super::*;
 
@@ -75,7 +76,8 @@ async fn a_watcher_of_small_events_stays_live_when_its_neighbor_on_the_stream_fa
     assert_eq!(of_small.flat_map(brief).count(), 10);
 }
 
-/// The large values are those of a neighbor, or previous ones that the watcher does not want.
+/// The large values belong to other keys of the same revision, or are previous values that the
+/// watcher has not requested.
 #[tokio::test]
 async fn a_watcher_that_is_a_few_small_events_behind_survives_a_compaction() {
     let world = World::new(1000, Tuning { queue_bytes: 100_000, ..Tuning::default() });
