@@ -41,7 +41,7 @@ pub(crate) fn apply(
         Some(op) => check(state, command, op)
             .map_err(RequestError::from)
             .and_then(|()| run(&mut writer, op)),
-        // Only a newer version writes commands that this one cannot decode.
+        // Only a newer version of Kelson writes commands that this version cannot decode.
         None => Err(Error::UnknownMethod.into()),
     };
     if let (Err(RequestError::Refused(error)), true) = (&result, writer.has_changed()) {
@@ -156,7 +156,7 @@ fn grant(
     request: &LeaseGrantRequest,
 ) -> Result<Reply, RequestError> {
     if request.id == 0 {
-        // The proposing member chooses the id of a lease. 0 means no lease.
+        // The proposing member always chooses the id of a lease, and 0 means no lease.
         return Err(Error::LeaseNotFound.into());
     }
     if request.ttl > TTL_MAX {
@@ -261,7 +261,8 @@ fn publish_member(writer: &mut CommandWriter<'_>, publish: &MemberPublish) -> Re
     member.client_ur_ls.clone_from(&publish.client_urls);
     writer.delta.meta.push(MetaChange::MemberPut(member.clone()));
     if !publish.storage_uuid.is_empty() {
-        // Copied, because the bytes are a slice of a whole log batch and would keep it in memory.
+        // The bytes are copied, because they are a slice of a whole log batch and would keep that
+        // batch in memory.
         let uuid = bytes::Bytes::copy_from_slice(&publish.storage_uuid);
         cluster.uuids.insert(publish.id, uuid.clone());
         writer.delta.meta.push(MetaChange::MemberUuid(publish.id, uuid));

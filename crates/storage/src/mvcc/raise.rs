@@ -1,6 +1,7 @@
-//! The raise of the revision after a restore or a recovery, so that no client sees a revision twice. The tool leaves a
-//! [`PendingRaise`] in the data directory, and the member proposes it as a command before it serves. One log entry
-//! decides the new revision, so the tools on the members have nothing to agree on.
+//! Raises the revision after a restore or a recovery, so that no client sees the same revision
+//! twice. The restore or recovery tool leaves a [`PendingRaise`] in the data directory, and the
+//! member proposes it as a command before it serves clients. A single log entry decides the new
+//! revision, so the tools that run on the different members need not agree on a value.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -16,26 +17,29 @@ use crate::backend::dir::{replace_file, sync_dir};
 use crate::base::error::OpenError;
 use crate::base::types::{RAISE_MARK, REVISION_MAX, Reply};
 
-/// Name of the file in the directory `member`.
+/// The name of the marker file in the directory `member`.
 const FILE: &str = "restored";
 
-/// The step of a raise if the clock is of no use. No cluster makes so many revisions between two saves.
+/// The amount by which the revision is raised if the clock cannot be used. No cluster creates this
+/// many revisions between two saves to its backup repository.
 const STEP: i64 = 1_000_000_000;
 
-/// A later clock is wrong, and would leave too few of the revisions that JavaScript and jq can represent.
+/// A clock value from this limit on is treated as wrong. It would leave too few of the revisions
+/// that JavaScript and jq can represent exactly. Unit: microseconds since 1970.
 const CLOCK_MAX: i64 = 1 << 52;
 
-/// The mark of a member that must not serve before its cluster has raised the revision.
+/// The marker of a restored or recovered member, which must not serve clients before its cluster
+/// has raised the revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PendingRaise {
-    /// The last log entry that the tool has written.
+    /// The index of the last log entry that the restore or recovery tool has written.
     pub after: u64,
-    /// The highest revision that the backup repository knew; 0 without one.
+    /// The highest revision in the backup repository, or 0 if there is no repository.
     pub floor: i64,
 }
 
 impl PendingRaise {
-    /// Reads the mark in the directory `member`. Blocking.
+    /// Reads the marker file in the directory `member`. This function blocks.
     ///
     /// # Errors
     /// The file cannot be read, or is damaged.
@@ -57,7 +61,7 @@ impl PendingRaise {
         Some(Self { after: after.parse().ok()?, floor })
     }
 
-    /// Writes the mark durably. Blocking.
+    /// Writes the marker file durably. This function blocks.
     ///
     /// # Errors
     /// The directory cannot be written.
@@ -65,17 +69,17 @@ impl PendingRaise {
         replace_file(&member_dir.join(FILE), format!("{} {}\n", self.after, self.floor).as_bytes())
     }
 
-    /// Removes the mark durably. Blocking.
+    /// Removes the marker file durably. This function blocks.
     ///
     /// # Errors
-    /// There is none, or the directory cannot be written.
+    /// The file does not exist, or the directory cannot be written.
     pub fn remove(member_dir: &Path) -> Result<(), OpenError> {
         let path = member_dir.join(FILE);
         fs::remove_file(&path).map_err(|error| OpenError::io("remove", &path, error))?;
         sync_dir(member_dir)
     }
 
-    /// The command to propose at this time.
+    /// Returns the command to propose, with `now` as its clock value.
     #[must_use]
     pub fn command(self, now: SystemTime) -> RaiseRevision {
         let micros = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
@@ -86,7 +90,7 @@ impl PendingRaise {
         }
     }
 
-    /// Whether the state has a raise that fulfills this mark.
+    /// Whether the state has already applied a raise that fulfills this marker.
     #[must_use]
     pub fn is_done(self, reader: &Reader) -> bool {
         self.is_fulfilled_by(reader.raised(), reader.revision())
@@ -97,14 +101,14 @@ impl PendingRaise {
     }
 }
 
-/// A raise that the state has applied.
+/// A raise of the revision that the state has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Raised {
-    /// Its log entry.
+    /// The index of the log entry of the raise.
     pub index: u64,
-    /// The revision before it.
+    /// The revision before the raise.
     pub from: i64,
-    /// The revision after it.
+    /// The revision after the raise.
     pub to: i64,
 }
 
@@ -129,7 +133,8 @@ impl Reader {
         Raised::decode(&self.storage_uuid(RAISE_MARK)?)
     }
 
-    /// The state after the log entry at `index`. `None` unless this member has recently applied that entry.
+    /// Returns a fingerprint of the state after the log entry at `index`, or `None` unless this
+    /// member has recently applied that entry.
     pub fn fingerprint_at(&self, index: u64) -> Option<StateFingerprint> {
         let at = self.state.journal.lock().after_entry(index)?;
         let raised_from = match self.raised() {
@@ -142,13 +147,15 @@ impl Reader {
     }
 }
 
-/// The new revision. No cluster makes a revision each microsecond, so a correct clock is above all earlier
-/// revisions, also those that no repository knows.
+/// Returns the revision to raise to. No cluster creates one revision per microsecond, so a correct
+/// clock in microseconds is above all earlier revisions, including revisions that are in no backup
+/// repository.
 fn target(known: i64, clock: i64) -> i64 {
     if known < clock && clock < CLOCK_MAX { clock } else { known.saturating_add(STEP) }
 }
 
-/// Applies the command. Each restored member may propose it, and only the first proposal has an effect.
+/// Applies a command that raises the revision. Each restored member may propose it, and only the
+/// first proposal has an effect.
 pub(super) fn raise(
     writer: &mut CommandWriter<'_>,
     request: &RaiseRevision,

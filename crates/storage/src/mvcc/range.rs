@@ -1,5 +1,6 @@
 //! Answers range requests: selects, filters, sorts, limits and strips keys as etcd does. Reads the
-//! disk only for revisions that are older than the feed, and for values that have left memory.
+//! disk only for revisions that are older than the feed, and for values that were evicted from
+//! memory.
 
 use std::cmp::Ordering;
 
@@ -25,7 +26,8 @@ pub(crate) fn range(
     Ok(response.expect("no range has that many bytes"))
 }
 
-/// As [`range`], but returns `None` if the rows need more than `room` bytes. Reduces `room` by their size.
+/// As [`range`], but returns `None` if the rows need more than `room` bytes. Otherwise reduces
+/// `room` by the size of the rows.
 pub(super) fn range_within(
     state: &State,
     request: &RangeRequest,
@@ -46,7 +48,8 @@ pub(super) fn range_within(
     // One row beyond the limit shows whether there are more.
     let kept = if limit == 0 { usize::MAX } else { limit.saturating_add(1) };
     let wanted = if reads_all { usize::MAX } else { kept };
-    // If the limit comes after a sort, most values are not needed.
+    // If the limit applies after a sort, most rows are discarded, so values are read only for the
+    // rows that remain.
     let defers_values = reads_all && limit > 0 && request.sort_target != SortTarget::Value as i32;
     let fields = defers_values.then(|| RangeRequest { keys_only: true, ..request.clone() });
     let first = fields.as_ref().unwrap_or(request);
@@ -74,7 +77,7 @@ pub(super) fn range_within(
     Ok(Some(RangeResponse { header: None, kvs, more, count }))
 }
 
-/// The revision to read. Fails if the requested one is compacted or later than `current`.
+/// The revision to read. Fails if the requested revision is compacted or later than `current`.
 pub(crate) fn revision_to_read(
     state: &State,
     request: &RangeRequest,
@@ -94,8 +97,9 @@ struct Collected {
     key_count: Option<i64>,
 }
 
-/// Reads up to `wanted` rows that pass the filters; `None` if they exceed `room`. Rows that cannot be among the
-/// first `kept` in the requested order are dropped along the way, so memory depends on the limit and not on the range.
+/// Reads up to `wanted` rows that pass the filters; `None` if they exceed `room`. Rows that cannot
+/// be among the first `kept` in the requested order are dropped along the way, so memory depends on
+/// the limit and not on the range.
 fn collect(
     state: &State,
     request: &RangeRequest,
@@ -181,13 +185,13 @@ pub(super) fn may_pass(request: &RangeRequest, row: &FoundRow) -> bool {
     !has_filters(request) || row.without_value().is_none_or(|kv| passes_filters(request, &kv))
 }
 
-/// Whether the values matter for the response.
+/// Whether the values are needed, either in the response or for sorting.
 pub(crate) fn needs_values(request: &RangeRequest) -> bool {
     !request.keys_only || request.sort_target == SortTarget::Value as i32
 }
 
-/// Clears the value for a request with `keys_only`. The lease stays, as in etcd 3.4 to 3.6: programs use the
-/// lease to recognize held locks.
+/// Clears the value for a request with `keys_only`. The lease stays, as in etcd 3.4 to 3.6:
+/// programs use the lease to recognize held locks.
 pub(crate) fn clear_unrequested(request: &RangeRequest, kv: &mut KeyValue) {
     if request.keys_only {
         kv.value.clear();

@@ -20,21 +20,22 @@ use crate::base::types::{Fatal, RevisionKey};
 /// Keys per step: enough to amortize the lock, and few enough that the writer does not wait long.
 pub(super) const STEP: usize = 256;
 
-/// Entries per step of a walk that only looks at their revisions.
+/// The number of index entries per step of a walk that checks only their revisions.
 const CHANGES_STEP: usize = 4096;
-/// About the size of the revisions and the version in a row.
+/// The approximate size of the revision and version fields of a row. Unit: bytes.
 const FIELDS_BYTES: usize = 16;
 
 /// A key that existed at the revision of the walk.
 pub(crate) enum FoundRow {
-    /// Its row is still the newest one.
+    /// The key's row at that revision is still its newest row.
     Newest(IndexEntry),
-    /// Its row has been replaced since then.
+    /// The key's row at that revision has since been replaced.
     Older { at: RevisionKey, successor: RevisionKey, size: u32, newest: IndexEntry, later: u32 },
 }
 
 impl FoundRow {
-    /// What a reader at `revision` finds for the key of `entry`.
+    /// Returns the row that a reader at `revision` sees for the key of `entry`, or `None` if the
+    /// key did not exist then.
     pub(super) fn of(index: &Index, entry: &IndexEntry, revision: i64) -> Option<Self> {
         match index.visible(entry, revision) {
             Visible::Absent => None,
@@ -45,7 +46,7 @@ impl FoundRow {
         }
     }
 
-    /// Length of the encoded `KeyValue`, also if it is only on disk.
+    /// The length of the encoded `KeyValue`. It is known even if the row is only on disk.
     pub(super) fn size(&self) -> usize {
         match self {
             Self::Newest(entry) => entry.size() as usize,
@@ -53,7 +54,8 @@ impl FoundRow {
         }
     }
 
-    /// Whether the index has neither the value nor its address.
+    /// Whether reading the value may need the disk, because the index has neither the value nor its
+    /// address.
     pub(super) fn may_need_disk(&self) -> bool {
         match self {
             Self::Newest(entry) => entry.is_only_on_disk(),
@@ -61,8 +63,10 @@ impl FoundRow {
         }
     }
 
-    /// The row without its value and perhaps its lease, if the index knows that much: enough for the filters.
-    /// The versions of a key count up from its creation.
+    /// Returns the row as far as the index can provide it, which is enough for the revision
+    /// filters. The value is missing, and so is the lease of an older row. An older row's version
+    /// is derived from the newest, because versions count up from the key's creation. Returns
+    /// `None` if the key has been deleted since.
     pub(super) fn without_value(&self) -> Option<KeyValue> {
         let (Self::Newest(newest) | Self::Older { newest, .. }) = self;
         let kv = KeyValue { value: Bytes::new(), ..newest.key_value() };
@@ -76,7 +80,8 @@ impl FoundRow {
         })
     }
 
-    /// The row if memory has it, or else where the disk does.
+    /// Returns the row if it is in memory. Otherwise, the error holds the revision key under which
+    /// the row is stored on disk.
     pub(super) fn in_memory(
         &self,
         state: &State,
@@ -93,12 +98,13 @@ impl FoundRow {
                 let read = || entry.in_memory(wait).inspect(|kv| cache.offer(entry.at(), kv));
                 cache.get(entry.at()).or_else(read).ok_or_else(|| entry.at())
             }
-            // The index does not know the lease of such a row.
+            // The index does not have the lease of an older row, so the row must come from the feed
+            // or the disk even without its value.
             Self::Older { at, successor, .. } => state.feed.replaced_by(*successor).ok_or(*at),
         }
     }
 
-    /// About the bytes that a read of this row touches.
+    /// The approximate number of bytes that a read of this row touches.
     pub(super) fn cost(&self, needs_value: bool) -> usize {
         let (Self::Newest(newest) | Self::Older { newest, .. }) = self;
         if needs_value { self.size() } else { newest.key().len() + FIELDS_BYTES }
@@ -109,8 +115,8 @@ impl FoundRow {
         self.in_memory(state, true, Wait::IfUnknown).or_else(|at| read_row(state, at, revision))
     }
 
-    /// Like `resolve`, but the value of a newest row stays missing unless it is loaded. The second
-    /// part of the result then tells where the disk has it.
+    /// Like `resolve`, but the value of a newest row is left out unless it is loaded. The second
+    /// part of the result is then the revision key under which the value is stored on disk.
     pub(crate) fn resolve_fields(
         &self,
         state: &State,
@@ -128,7 +134,7 @@ impl FoundRow {
     }
 }
 
-/// Appends the rows to `kvs`. Those that are only on disk are read together.
+/// Appends the rows to `kvs`. Rows that are only on disk are read together.
 pub(super) fn resolve_all(
     state: &State,
     revision: i64,
@@ -155,7 +161,8 @@ pub(super) fn resolve_all(
     };
     for (number, mut kv) in missing.into_iter().zip(rows) {
         if !needs_values {
-            // The key is a part of the row, and would keep all of it in memory.
+            // Copy the key, because it is a slice of the row and would keep the whole row in
+            // memory.
             kv.key = Bytes::copy_from_slice(&kv.key);
             kv.value = Bytes::new();
         }
@@ -174,8 +181,8 @@ pub(crate) fn read_row(
     Ok(rows.pop().expect("as many rows as requested"))
 }
 
-/// Reads several rows from disk at once, for a read at `revision`. Rows that were needed lately are
-/// still in memory.
+/// Reads several rows from disk at once, for a read at `revision`. Recently read rows are served
+/// from the cache.
 pub(crate) fn read_rows(
     state: &State,
     wanted: Vec<RevisionKey>,
@@ -211,7 +218,7 @@ fn from_disk(
     decoded.collect()
 }
 
-/// A walk in key order, in steps.
+/// A walk over the keys of a span in key order, which proceeds in steps.
 #[derive(Clone)]
 pub(crate) struct KeyWalk {
     span: KeySpan,
@@ -228,7 +235,7 @@ impl KeyWalk {
         Self { span, revision, last: None, done: false, needs_values: true }
     }
 
-    /// Says whether values count as bytes in [`Self::step_within`].
+    /// Sets whether the sizes of values count toward the byte limit of [`Self::step_within`].
     pub(super) fn with_values(self, needs_values: bool) -> Self {
         Self { needs_values, ..self }
     }
@@ -237,8 +244,8 @@ impl KeyWalk {
         self.done
     }
 
-    /// Runs one step over at most [`STEP`] keys. Adds those that existed to `found`, but no more than
-    /// `wanted`.
+    /// Runs one step over at most [`STEP`] keys. Adds the keys that existed at the walk's revision
+    /// to `found`, but no more than `wanted`.
     pub(crate) fn step(
         &mut self,
         state: &State,
@@ -248,7 +255,7 @@ impl KeyWalk {
         self.step_within(state, wanted, usize::MAX, found)
     }
 
-    /// As [`KeyWalk::step`], but it also ends with the row that uses up `room` bytes.
+    /// Like [`KeyWalk::step`], but the step also ends with the row that uses up `room` bytes.
     pub(super) fn step_within(
         &mut self,
         state: &State,
@@ -263,7 +270,8 @@ impl KeyWalk {
                 self.done = true;
                 return state.compaction.check_present(self.revision);
             };
-            // Each row is a cache miss. In a loop of their own, the CPU waits for many of them at once.
+            // Prefetch the rows. Each row is a CPU cache miss, and in a separate tight loop the CPU
+            // can overlap many of these misses.
             let ahead = index.range(bounds).take(STEP.min(wanted));
             std::hint::black_box(ahead.map(|entry| entry.key().len()).max());
             let mut entries = index.range(bounds);
@@ -341,8 +349,9 @@ pub(crate) fn count_keys(state: &State, span: &KeySpan, revision: i64) -> Result
     state.compaction.check_present(revision).map(|()| total)
 }
 
-/// Passes the span to `step` in parts, each with its keys that have changed from revision `from` on,
-/// as long as that returns true. Returns whether it always has.
+/// Divides the span into parts, and calls `step` for each part with the keys in it that have
+/// changed from revision `from` on. Stops when `step` returns false. Returns whether every call
+/// returned true.
 pub(super) fn walk_changes(
     state: &State,
     span: &KeySpan,

@@ -1,4 +1,5 @@
-//! What raft and the calls about the cluster read: members, alarms and marks.
+//! The reads of cluster metadata that Raft and the cluster RPCs use: members, alarms and
+//! cluster-wide markers.
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::{AlarmMember, AlarmType, Member};
@@ -33,7 +34,8 @@ impl Reader {
         self.state.cluster.read().removed.iter().copied().collect()
     }
 
-    /// The revision at which the cluster was restored. Earlier versions and etcd do not record it.
+    /// The revision at which the cluster was restored. Earlier versions of Kelson and etcd do not
+    /// record it.
     pub fn restored_at(&self) -> Option<i64> {
         Some(i64::from_be_bytes(self.storage_uuid(RESTORE_MARK)?[..].try_into().ok()?))
     }
@@ -43,18 +45,19 @@ impl Reader {
         self.storage_uuid(BACKUPS_MARK).is_some()
     }
 
-    /// Whether the state comes from a restore or from an etcd, or was ever shared with one.
+    /// Whether the state was restored or imported from etcd, or was ever shared with an etcd
+    /// member.
     pub fn is_imported(&self) -> bool {
         self.storage_uuid(ETCD_MARK).is_some()
     }
 
-    /// Ids of the members that are no learners.
+    /// The ids of the members that are not learners.
     pub fn voters(&self) -> Vec<u64> {
         let cluster = self.state.cluster.read();
         cluster.members.values().filter(|row| !row.is_learner).map(|row| row.id).collect()
     }
 
-    /// Whether a member has published client URLs.
+    /// Whether a member has ever served clients, which its published client URLs show.
     pub fn has_served(&self, member: u64) -> bool {
         self.state
             .cluster
@@ -69,13 +72,15 @@ impl Reader {
         self.state.cluster.read().uuids.get(&member).cloned()
     }
 
-    /// Ids of the members that run etcd or may do so. They have published no data directory, but
-    /// themselves, or nothing in a cluster whose members were last set in a way that etcd shares.
+    /// The ids of the members that run etcd or may do so. None of them has published the identity
+    /// of a data directory. Each has either published its client URLs, or has published nothing in
+    /// a cluster whose membership was last changed in a format that etcd shares.
     pub fn etcd_members(&self) -> Vec<u64> {
         self.state.cluster.read().etcd_members().collect()
     }
 
-    /// Whether there are [`Reader::etcd_members`]. Each new log entry must then have a form for etcd.
+    /// Whether there are any [`Reader::etcd_members`]. Each new log entry must then be in a format
+    /// that etcd can apply.
     pub fn is_mixed(&self) -> bool {
         self.state.cluster.read().etcd_members().next().is_some()
     }
