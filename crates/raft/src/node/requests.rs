@@ -16,8 +16,8 @@ impl Node {
     /// Replicates a command and returns its result once it is committed and applied locally.
     ///
     /// # Errors
-    /// The command was not proposed, or its outcome is unknown. If a command is applied and refused,
-    /// its error is in the outcome.
+    /// The command was not proposed, or its outcome is unknown. If a command is applied and
+    /// refused, its error is in the outcome.
     ///
     /// # Cancel safety
     /// If the future is dropped while the command is queued, the command is not proposed. After
@@ -26,8 +26,9 @@ impl Node {
         Ok(self.inner.proposer.propose(Source::default(), op).await?.0)
     }
 
-    /// Like [`Node::propose`], on behalf of a client whose connection is `flow`. The client's permissions
-    /// are checked when the command is applied. Also returns how long each phase of the command took.
+    /// Like [`Node::propose`], on behalf of a client whose connection is `flow`. The client's
+    /// permissions are checked when the command is applied. Also returns how long each phase of the
+    /// command took.
     ///
     /// # Errors
     /// As [`Node::propose`]. A denied permission is an error inside the outcome.
@@ -51,8 +52,9 @@ impl Node {
     }
 
     /// Like [`Node::propose`], but only while this member leads `term`; the command is never
-    /// forwarded to another leader. For decisions based on the leader's own clock, such as lease
-    /// expiry: a leader that has been deposed without noticing must not have them carried out.
+    /// forwarded to another leader. Use it for decisions based on the leader's own clock, such as
+    /// lease expiry: a leader that has been deposed without noticing must not have them carried
+    /// out.
     ///
     /// # Errors
     /// As [`Node::propose`]; `NotProposed` with `NotLeader` if this member does not lead the term.
@@ -71,7 +73,7 @@ impl Node {
     /// `Timeout` if no quorum confirmed a leader in time, `TooManyRequests`, `Stopped`.
     ///
     /// # Cancel safety
-    /// Safe.
+    /// This method is cancel safe.
     pub async fn read_barrier(&self) -> Result<u64, Error> {
         self.inner.reads.barrier().await
     }
@@ -79,10 +81,10 @@ impl Node {
     /// Waits until this member has applied the log up to `index`, for at most the request timeout.
     ///
     /// # Errors
-    /// `Timeout`.
+    /// `Timeout` if the index is not applied in time.
     ///
     /// # Cancel safety
-    /// Safe.
+    /// This method is cancel safe.
     pub(super) async fn applied_at_least(&self, index: u64) -> Result<(), Error> {
         let inner = &self.inner;
         if inner.progress.applied() < index {

@@ -20,13 +20,14 @@ use crate::peers::link::Link;
 use crate::peers::route::never_sent;
 use crate::requests::repeats::{BatchNumber, Numbering, Unsettled};
 
-/// Metadata key in the reply to a forwarded batch: the leader refused it because its disk is full.
-/// It comes with the outcome `Busy`, because older members take an outcome that they do not know
-/// for `Applied`.
+/// A metadata key in the reply to a forwarded batch, which means that the leader refused the batch
+/// because its disk is full. The key accompanies the outcome `Busy`, because older members would
+/// treat a new, unknown outcome as `Applied`.
 pub(crate) const NO_SPACE: &str = "kelson-no-space";
 
-/// Metadata key in the reply to a forwarded batch: every copy of the batch gets this reply. Release 0.3
-/// does not send the key, so its refusal says nothing about other copies.
+/// A metadata key in the reply to a forwarded batch, which means that every copy of the batch gets
+/// the same reply. Release 0.3 does not send the key, so a refusal from that release says nothing
+/// about other copies.
 pub(crate) const FINAL: &str = "kelson-final";
 
 /// The condition under which a batch may enter the log.
@@ -34,12 +35,13 @@ pub(crate) const FINAL: &str = "kelson-final";
 pub struct Binding {
     /// The batch may be appended only in this term.
     pub term: Term,
-    /// The batch is a retry. It may be appended only if the leader knows that no other copy was (see `repeats`).
+    /// Whether the batch is a retry. The leader may append a retry only if it can rule out that
+    /// another copy was appended (see `repeats`).
     pub is_repeat: bool,
 }
 
-/// Prepends the condition to an encoded batch. No protobuf message begins with the byte 0 or 1, so `unbind`
-/// can distinguish a batch with a condition from one without.
+/// Prepends the condition to an encoded batch. No protobuf message begins with the byte 0 or 1, so
+/// `unbind` can distinguish a batch with a condition from one without.
 pub fn bind(Binding { term, is_repeat }: Binding, batch: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(9 + batch.len());
     bytes.extend([u8::from(is_repeat)].into_iter().chain(term.0.to_be_bytes()));
@@ -47,7 +49,7 @@ pub fn bind(Binding { term, is_repeat }: Binding, batch: &[u8]) -> Bytes {
     bytes.into()
 }
 
-/// The reverse of [`bind`], for a batch that is bound or not.
+/// Reverses [`bind`]: splits the bytes into the condition, if there is one, and the encoded batch.
 pub(crate) fn unbind(bytes: Bytes) -> (Option<Binding>, Bytes) {
     match bytes.first_chunk::<9>() {
         Some(&[kind @ (0 | 1), ref term @ ..]) => {
@@ -67,9 +69,10 @@ pub(crate) struct ReadIndexClient {
 }
 
 impl ReadIndexClient {
-    /// Returns the read index, which covers everything acknowledged before the call; `None` = the
-    /// leader could not confirm that it leads. If this future is dropped, drop the stream too,
-    /// because a late reply would be taken for the next one.
+    /// Returns the read index, which covers every write that was acknowledged before the call, or
+    /// `None` if the leader could not confirm its leadership. If this future is dropped, the stream
+    /// must be dropped too, because a late reply would be mistaken for the reply to the next
+    /// request.
     pub(crate) async fn read_index(
         &mut self,
         voted_term: u64,
@@ -87,28 +90,30 @@ impl ReadIndexClient {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StreamFailed;
 
-/// The receiver does not lead or was not reached, so another member may lead.
+/// The error if the receiver is not the leader or was not reached. Another member may be the
+/// leader.
 const NOT_LEADER: ProposeError = ProposeError::NotProposed(Error::NotLeader);
-/// The call reached the receiver, and its outcome is lost.
+/// The error if the RPC may have reached the receiver but its outcome is unknown.
 const NO_OUTCOME: ProposeError = ProposeError::Unknown(Error::TimeoutLeaderFailure);
 
-/// Calls to the leader. Clones share the connections.
+/// Sends RPCs to the leader. Clones share the connections.
 #[derive(Clone)]
 pub struct Forwarder {
     peers: Peers,
     numbering: Arc<Numbering>,
-    /// Maximum time for an answer.
+    /// The timeout of each RPC.
     timeout: Duration,
 }
 
 impl Forwarder {
-    /// `process` is a random number that distinguishes the batches of this process from those of earlier ones.
+    /// `process` is a random number that distinguishes the batches of this process from those of
+    /// earlier processes.
     pub(crate) fn new(peers: Peers, process: u64, timeout: Duration) -> Forwarder {
         Forwarder { peers, numbering: Numbering::new(process), timeout }
     }
 
-    /// Assigns the next sequence number for a batch from [`bind`]. Returns `None` if the leader runs etcd,
-    /// which accepts no such batch.
+    /// Assigns the next sequence number for a batch from [`bind`]. Returns `None` if the leader
+    /// runs etcd, which accepts no such batch.
     pub fn number_for(&self, leader: u64) -> Option<Unsettled> {
         self.peers.link_to_etcd(leader).is_none().then(|| self.numbering.next())
     }
@@ -117,7 +122,8 @@ impl Forwarder {
     /// will apply it too.
     ///
     /// # Errors
-    /// `NotProposed` with `NotLeader`: no copy has entered the log or will, so send it to the next leader.
+    /// `NotProposed` with `NotLeader`: no copy has entered the log or will, so send it to the next
+    /// leader.
     pub async fn forward_batch(
         &self,
         leader: u64,
@@ -136,13 +142,15 @@ impl Forwarder {
         let lacks_space = has(NO_SPACE);
         let is_first = binding.is_none_or(|binding| !binding.is_repeat);
         let is_only_copy = is_first && answer.as_ref().is_err_and(|status| never_sent(status));
-        // An etcd gets its batches from this process, without a proxy in between.
+        // A batch without a binding goes to an etcd leader. This process passes it on directly, so
+        // no proxy can have duplicated it.
         let is_proven = has(FINAL) || is_only_copy || binding.is_none();
         let outcome = self.checked(&link, answer).map(|reply| reply.outcome());
         match outcome {
             Ok(Outcome::Applied) => Ok(()),
             Ok(Outcome::NotLeader) | Err(NOT_LEADER) if is_proven => Err(NOT_LEADER),
-            // The callers of the batch get an error, so nothing is proposed again.
+            // The refusal is safe to report, because the callers get an error and the batch is not
+            // proposed again.
             Ok(Outcome::Busy) if is_proven || is_first => {
                 let reason = if lacks_space { Error::NoSpace } else { Error::TooManyRequests };
                 Err(ProposeError::NotProposed(reason))
@@ -151,7 +159,7 @@ impl Forwarder {
         }
     }
 
-    /// Opens a stream of read index requests to the leader; `None` = the call failed.
+    /// Opens a stream of read index requests to the leader. Returns `None` if the RPC fails.
     pub(crate) async fn open_read_index(&self, leader: u64) -> Option<ReadIndexClient> {
         let link = self.peers.link(leader);
         let mut client = link.control();
@@ -205,8 +213,9 @@ impl Forwarder {
     }
 }
 
-/// The error of a membership change that the leader sent as a text. The text does not say whether
-/// the change may still be made, so the outcome is unknown after a timeout or a shutdown.
+/// Parses the error text with which the leader has answered a membership change. The text does not
+/// say whether the change may still be applied, so the outcome is unknown after a timeout or a
+/// shutdown.
 fn error_of(text: &str) -> ProposeError {
     match Error::ALL.iter().copied().find(|error| error.text() == text) {
         Some(reason @ (Error::Timeout | Error::TimeoutLeaderFailure | Error::Stopped)) => {

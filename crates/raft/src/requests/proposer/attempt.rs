@@ -1,6 +1,7 @@
-//! One attempt to get a batch into the log. An attempt is bound to a term, so the first applied entry of
-//! a later term decides its outcome: a command that is not applied by then is lost, and is proposed again.
-//! Until then, a batch whose reply was lost is sent to the same leader again (see `repeats`).
+//! One attempt to get a batch into the log. An attempt is bound to a term, so the first applied
+//! entry of a later term decides its outcome: a command that is not applied by then is lost, and is
+//! proposed again. Until then, a batch whose reply was lost is sent to the same leader again (see
+//! `repeats`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -63,7 +64,8 @@ impl Attempt {
         }
     }
 
-    /// Sends the batch to the leader. `permit` is released when the leader has replied or is replaced.
+    /// Sends the batch to the leader. `permit` is released when the leader has replied or is
+    /// replaced.
     pub(super) async fn forward(
         self,
         forwarder: Forwarder,
@@ -84,7 +86,7 @@ impl Attempt {
         let is_bound = unsettled.is_some();
         drop(unsettled);
         match outcome {
-            // The local apply answers the callers.
+            // The callers get their results when this member applies the entry.
             Ok(()) => {}
             Err(ProposeError::NotProposed(Error::NotLeader)) => self.requeue(),
             Err(refusal @ ProposeError::NotProposed(_)) => self.fail(refusal),
@@ -94,9 +96,9 @@ impl Attempt {
             }
             Err(unknown @ ProposeError::Unknown(_)) => {
                 drop(permit);
-                // After the barrier, a later leader has committed the batch or most likely never will.
-                // The same leader may still commit it: the local apply or the deadline then answers
-                // the callers.
+                // After the read barrier, a later leader has either committed the batch or most
+                // likely never will. If the leader has not changed, it may still commit the batch,
+                // and the callers get their results from the local apply or time out.
                 if reads.barrier().await.is_ok() && progress.voted_term() > self.term.0 {
                     self.fail(unknown);
                 }
@@ -104,7 +106,7 @@ impl Attempt {
         }
     }
 
-    /// Sends the batch until the leader has applied it, or no caller waits.
+    /// Sends the batch, and retries while the outcome is unknown and some caller still waits.
     async fn deliver(
         &self,
         forwarder: &Forwarder,

@@ -1,9 +1,9 @@
-//! Accepts commands and brings them into the log. Admitted commands wait in a bounded fair queue, so
-//! that the connections of clients share each round of replication by bytes. One task batches the
-//! commands into entries, and appends the entries to the local log if this member leads, or else
-//! forwards them to the leader. A batch consists of the commands that arrived while earlier entries
-//! were in flight, or while `group_commit` waited. Results take another path: after the local apply,
-//! `waiters` finds the caller by request id.
+//! Accepts commands and brings them into the log. Admitted commands wait in a bounded fair queue,
+//! so that the connections of clients share each round of replication by bytes. One task batches
+//! the commands into entries, and appends the entries to the local log if this member leads, or
+//! else forwards them to the leader. A batch consists of the commands that arrived while earlier
+//! entries were in flight, or while `group_commit` waited. Results do not pass through this task:
+//! after the local apply, `waiters` delivers each result to its caller by request id.
 
 mod attempt;
 
@@ -41,18 +41,20 @@ const BATCH_COMMANDS: usize = 256;
 const BATCH_BYTES: usize = 256 * 1024;
 /// Maximum number of entries in flight. More would make batches smaller without adding throughput.
 const ENTRIES_IN_FLIGHT: usize = 4;
-/// The cost of a command in the fair queue, in addition to its size. Small commands then fill an entry
-/// at the same total cost as large ones. Unit: bytes.
+/// The cost of a command in the fair queue, in addition to its size. Small commands then fill an
+/// entry at the same total cost as large ones. Unit: bytes.
 const COMMAND_COST: usize = BATCH_BYTES / BATCH_COMMANDS;
-/// Maximum number of queued commands; the common part is about four seconds of work at full speed.
+/// The maximum number of queued commands. The `common` capacity is about four seconds of work at
+/// full speed.
 const QUEUE: Capacity = Capacity { common: 65_536, reserve: 16_384 };
-/// Maximum total size in bytes of the commands that wait to be applied. It also limits each request.
+/// Maximum total size in bytes of the commands that wait to be applied. It also limits each
+/// request.
 pub(crate) const BYTES_IN_FLIGHT: usize = 256 * 1024 * 1024;
 const IN_FLIGHT: Capacity = Capacity { common: BYTES_IN_FLIGHT, reserve: BYTES_IN_FLIGHT / 4 };
-/// Clients are refused when more than this number of committed entries is not yet applied. The number
-/// is etcd's.
+/// Clients are refused when more than this number of committed entries is not yet applied. The
+/// number is etcd's.
 const APPLY_GAP: u64 = 5_000;
-/// Interval of the check for callers whose deadline has passed.
+/// The interval at which callers are checked for an expired deadline.
 const EXPIRE_EVERY: Duration = Duration::from_millis(100);
 /// Pause after an entry was refused because the assumed leader does not lead.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
@@ -63,7 +65,7 @@ const STOPPED: ProposeError = ProposeError::Unknown(Error::Stopped);
 /// The source of a command. The default is this member itself.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Source {
-    /// The client whose permissions apply; `None` = no permissions are checked.
+    /// The client whose permissions are checked. With `None`, no permissions are checked.
     pub(crate) auth_info: Option<AuthInfo>,
     pub(crate) flow: Flow,
     /// The result of `Reader::apply_cost` for the command.
@@ -141,9 +143,9 @@ impl Drop for WaiterGuard<'_> {
 }
 
 /// First request id of this process. Ids start at a random number and count up, because entries
-/// from before a restart may be applied again while new callers wait, and must not match their ids.
-/// The clock would not be enough: a restored machine, or one without a battery-backed clock, may
-/// show the same time at each start.
+/// from before a restart may be applied again while new callers wait, and their ids must not match
+/// those of the new callers. The clock would not be enough: a restored machine, or one without a
+/// battery-backed clock, may show the same time at each start.
 pub fn first_request_id() -> u64 {
     let since_epoch = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let random = getrandom::u64().unwrap_or_else(|_| since_epoch().as_nanos() as u64);
@@ -193,9 +195,9 @@ impl Proposer {
         result
     }
 
-    /// Like `propose`, but the command skips the queue, and enters only this member's log, and only while it
-    /// leads `term`. It is never forwarded or queued again. For decisions that only the current
-    /// leader may make.
+    /// Like `propose`, but the command bypasses the queue, and is appended only to this member's
+    /// log and only while this member leads `term`. The command is never forwarded or queued again.
+    /// Use it for decisions that only the current leader may make.
     pub(crate) async fn propose_as_leader(
         &self,
         raft: &Raft,
@@ -244,7 +246,8 @@ impl Proposer {
         (self.waiters.len() as u64, self.failed.load(Ordering::Relaxed))
     }
 
-    /// Whether the commands of a connection wait behind more than a whole round of its client's commands.
+    /// Whether a connection has queued commands, and its client has queued more than one round of
+    /// replication can carry.
     pub(crate) fn is_backlogged(&self, flow: Flow) -> bool {
         let backlog = self.queue.lock().commands.backlog(flow);
         backlog.connection > 0 && backlog.client > ENTRIES_IN_FLIGHT * BATCH_BYTES
@@ -324,7 +327,7 @@ impl Proposer {
         Ok(())
     }
 
-    /// Refuses new commands and fails the waiting ones.
+    /// Refuses new commands, and fails all commands that still wait for their result.
     pub(crate) fn close(&self) {
         self.queue.lock().is_closed = true;
         self.arrived.notify_one();
@@ -366,7 +369,7 @@ impl Proposer {
             }
             let Some(batch) = self.wait_for_batch().await else { continue };
             // The leader may have changed while this task waited for work. A member that does not
-            // lead refuses the batch, and it returns to the queue.
+            // lead refuses the batch, which then returns to the queue.
             let (leader, is_leader, term) = {
                 let status = status.borrow();
                 (status.leader, status.is_leader, Term(status.term))
@@ -399,7 +402,8 @@ impl Proposer {
         }
     }
 
-    /// Returns the commands that have a form for etcd, and the entry for each. The other commands fail.
+    /// Converts the commands to entries that etcd can apply. Returns the converted commands and the
+    /// entry of each. A command that cannot be converted fails.
     fn entries_for_etcd(
         &self,
         reader: &Reader,
@@ -418,9 +422,9 @@ impl Proposer {
         (batch, entries)
     }
 
-    /// Waits for commands and returns the next batch. `None` if the proposer was closed, or if an
-    /// earlier batch was refused: do not resend that one at once, but first pause and look up the
-    /// leader again.
+    /// Waits for commands and returns the next batch. Returns `None` if the proposer was closed, or
+    /// if an earlier batch was refused. The caller must then pause and look up the leader again,
+    /// instead of resending the refused batch immediately.
     async fn wait_for_batch(&self) -> Option<Vec<QueuedCommand>> {
         while !self.is_closed() {
             self.group.wait().await;
@@ -445,8 +449,8 @@ impl Proposer {
         }
         let gap = self.progress.committed().saturating_sub(self.progress.applied());
         let in_flight = self.bytes_in_flight.load(Ordering::Relaxed);
-        // Twice the limits for local callers, because the follower has already admitted the
-        // commands.
+        // The limits are twice those for local callers, because the follower has already admitted
+        // the commands.
         if gap > 2 * APPLY_GAP || in_flight.saturating_add(bytes) > 2 * BYTES_IN_FLIGHT {
             return Err(Error::TooManyRequests);
         }
@@ -459,7 +463,8 @@ impl Proposer {
         let mut ticker = self.progress.clock.ticker(EXPIRE_EVERY);
         while !self.is_closed() {
             let next = self.waiters.expire(Instant::now(), self.status.borrow().leader_changes);
-            // The deadline of a new caller is several seconds away.
+            // Without callers the ticker may idle, because the deadline of a new caller is several
+            // seconds away.
             ticker.tick_or_idle(next.is_none()).await;
         }
     }
@@ -468,7 +473,8 @@ impl Proposer {
         self.queue.lock().is_closed
     }
 
-    /// The next batch of commands in the order of the fair queue, without those whose callers are gone.
+    /// Takes the next batch of commands in the order of the fair queue. Commands whose callers no
+    /// longer wait are dropped.
     fn next_batch(&self) -> Option<Vec<QueuedCommand>> {
         loop {
             let mut batch = Vec::new();
@@ -499,7 +505,8 @@ impl Proposer {
         }
     }
 
-    /// Puts commands that entered no log back at the head of the queue, for the next leader.
+    /// Puts commands that were not appended to any log back at the head of the queue, for the next
+    /// leader.
     fn requeue(&self, batch: Batch) {
         self.waiters.mark_unproposed(batch.commands.iter().map(|command| command.request_id));
         let mut queue = self.queue.lock();
@@ -510,7 +517,7 @@ impl Proposer {
         }
         drop(queue);
         self.was_refused.store(true, Ordering::Relaxed);
-        // Wake the batching task: no further command may arrive to do so.
+        // Wake the batching task, because no further command may arrive to wake it.
         self.arrived.notify_one();
     }
 }

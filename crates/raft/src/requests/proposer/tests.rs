@@ -46,7 +46,7 @@ fn rig(timeout: Duration) -> Rig {
     Rig { proposer, log, _dir: dir, _status }
 }
 
-/// A member may start twice within a second.
+/// Request ids must not depend on the clock, because a member may start twice within a second.
 #[test]
 fn a_second_start_takes_other_request_ids_whatever_the_clock_shows() {
     let starts = [first_request_id(), first_request_id()];
