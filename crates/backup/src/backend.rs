@@ -1,4 +1,5 @@
-//! Where backups are kept. Their files are reached only through this.
+//! The storage backend of a repository: a directory or a bucket. All access to backup files goes
+//! through this module.
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};

@@ -1,6 +1,7 @@
-//! Backups in a bucket of an S3-compatible store. A large object goes up in parts while it is made, and
-//! appears when it is complete. The store keeps the parts of an interrupted upload, but does not list
-//! them; so a small object beside it, whose name ends with the owner and `.part`, has the upload's id.
+//! Stores backups in a bucket of an S3-compatible store. A large object is uploaded in parts while
+//! it is produced, and becomes visible when it is complete. The store keeps the parts of an
+//! interrupted upload but does not list them. A small object beside the upload, whose name ends
+//! with the owner and `.part`, therefore holds the upload's id.
 
 use std::collections::BTreeMap;
 use std::error::Error;

@@ -1,4 +1,5 @@
-//! Finds the timelines and the backups that a user means. If that is not clear, the answer is a question.
+//! Selects the timelines and the backups that a user has specified. If the choice is ambiguous, the
+//! error asks the user to be more specific.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Finds the credentials for a bucket where tools for S3 have them. Addresses that only exist in a cloud
-//! are asked only if the operator wants it: elsewhere, nobody answers there.
+//! Finds the credentials for a bucket in the places that S3 tools use. Cloud metadata endpoints are
+//! queried only if the operator enables that, because outside a cloud they never respond.
 
 use std::io;
 use std::path::{Path, PathBuf};

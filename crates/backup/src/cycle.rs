@@ -1,4 +1,5 @@
-//! One backup cycle of the leader: it makes a backup if one is due or needed, and removes old ones.
+//! One backup cycle of the leader: the cycle makes a backup if one is due or needed, and removes
+//! old backups.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,8 +1,8 @@
-//! Ends the wait for a directory that hangs, as a network file system does whose server is gone. A backup
-//! holds up compactions while it is written, so it must be able to fail.
+//! Timeouts for file operations on a directory that hangs, such as a network file system whose
+//! server is gone. A backup delays compactions while it is written, so it must be able to fail.
 //!
-//! No call of a file system can be cancelled. Each runs on a thread of its own, which is left behind if it
-//! is late.
+//! File system calls cannot be cancelled. Each call therefore runs on its own thread, which is
+//! abandoned if the call times out.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Encrypts backups with the crate `age`, so that `age -d -i KEYFILE` decrypts them without Kelson.
 //!
-//! A member that has only public keys also encrypts for a key that its process has drawn and tells nobody. So
-//! it can read back what it has written, and nothing else.
+//! A member that has only public keys also encrypts to a random key that never leaves its process.
+//! The process can therefore read back its own backups, but no others.
 
 #![expect(deprecated, reason = "`age-keygen` makes classic keys, unless it is told otherwise")]
 

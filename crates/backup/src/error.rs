@@ -1,4 +1,4 @@
-//! Why a backup cannot be made, read or removed.
+//! The errors of making, reading and removing backups.
 
 use std::io;
 use std::path::{Path, PathBuf};

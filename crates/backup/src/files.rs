@@ -1,5 +1,5 @@
-//! Backups in a directory. Every file first gets a temporary name that ends with `.part`, so that it
-//! appears complete or not at all.
+//! Backups in a directory. Every file first gets a temporary name that ends with `.part`, so that
+//! it appears complete or not at all.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Write};

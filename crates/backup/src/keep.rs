@@ -1,4 +1,4 @@
-//! The settings of retention, which each record notes.
+//! The retention settings, which are stored in the record of each backup.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,28 +1,29 @@
-//! Backups as they lie in a directory or a bucket: how they are written, read back, checked and
-//! removed. The server decides when, and `kelson backup` lists, verifies and restores them.
+//! Backups in a directory or a bucket: how they are written, read back, checked and removed. The
+//! server decides when a backup is made, and `kelson backup` lists, verifies and restores them.
 //!
 //! Each module uses only those above it in this list:
 //!
 //! - `error`: why a backup cannot be written or read.
-//! - `utc`: times, as they stand in names and records.
-//! - `streams`: readers and writers that hash, or spare the page cache.
-//! - `timeline`: what tells the backups of two clusters apart, or of one before and after a restore.
+//! - `utc`: times, as they appear in names and records.
+//! - `streams`: readers and writers that hash, or bypass the page cache.
+//! - `timeline`: distinguishes the backups of two clusters, or of one cluster before and after a
+//!   restore.
 //! - `keep`: the settings of retention.
-//! - `record`: what is known about a backup.
-//! - `deadline`: ends the wait for a directory that hangs.
+//! - `record`: the metadata of a backup.
+//! - `deadline`: timeouts for a directory that hangs.
 //! - `files`: a directory as a backend.
 //! - `credentials`: where the credentials for a bucket come from.
 //! - `bucket`: a bucket as a backend.
-//! - `encryption`: keys and files of age.
+//! - `encryption`: keys and files in the format of `age`.
 //! - `backend`: either backend, with or without encryption.
 //! - `repository`: which files belong to a backup.
 //! - `save`: writes a backup.
-//! - `verification`: reads it back and checks it.
-//! - `retention`: decides which old ones go.
-//! - `changes`: what changes between two backups, and any recovery point in it.
-//! - `cycle`: what the leader does each time that it looks at the repository.
-//! - `choose`: the backup or the recovery point that a user means.
-//! - `restore`: the one function that chooses a recovery point, and the snapshot of it.
+//! - `verification`: reads a backup back and checks it.
+//! - `retention`: decides which old backups are removed.
+//! - `changes`: the changes between two backups, and their recovery points.
+//! - `cycle`: one backup cycle of the leader.
+//! - `choose`: selects the backup or the recovery point that a user has specified.
+//! - `restore`: the one function that chooses a recovery point, and builds its snapshot.
 
 mod backend;
 mod bucket;

@@ -1,4 +1,4 @@
-//! What is known about a backup. It stands in a JSON file beside the backup.
+//! The record of a backup: its metadata, which is stored in a JSON file beside the backup.
 
 use std::fmt;
 

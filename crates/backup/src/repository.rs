@@ -1,5 +1,5 @@
-//! Which files belong to a backup. It has two: `NAME.db.zst`, and `NAME.json` with its record. All other
-//! files are foreign and are left alone.
+//! The layout of a repository. A backup consists of two files: `NAME.db.zst`, and `NAME.json` with
+//! its record. All other files are foreign and are left alone.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};

@@ -1,4 +1,5 @@
-//! Decides which old backups of a timeline may go. Their order comes from their positions, never from a clock.
+//! Decides which old backups of a timeline may be removed. Backups are ordered by their positions,
+//! never by a clock.
 
 use std::time::Duration;
 

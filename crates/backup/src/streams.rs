@@ -1,4 +1,5 @@
-//! What backups are written and read through.
+//! The readers and writers through which backups are streamed. They compute hashes, or keep the
+//! data out of the page cache.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};

@@ -1,6 +1,7 @@
-//! Timelines, as PostgreSQL has them. The start of a cluster, each restore, each `recover` and each
-//! rollback that is noticed begins one. Within a timeline, a position has one state. The record of each backup
-//! describes its timeline, so no single file is needed to tell them apart.
+//! Timelines, as in PostgreSQL. A new timeline begins with the start of a cluster, with each
+//! restore, with each `recover`, and with each detected rollback. Within a timeline, a position
+//! identifies exactly one state. The record of each backup describes its timeline, so no central
+//! file is needed to distinguish timelines.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -1,4 +1,5 @@
-//! Points in time as backups name them: in UTC, with seconds.
+//! Timestamps as they appear in the names and records of backups: in UTC, with a precision of
+//! seconds.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

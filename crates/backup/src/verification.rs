@@ -1,5 +1,5 @@
-//! Reads a backup back. It is good if its file is the one that was written, and if the snapshot in it
-//! has the data that the member had.
+//! Verifies a backup by reading it back. A backup is valid if its file is exactly the file that was
+//! written, and its snapshot has the data that the member had.
 
 use std::fs;
 use std::io::{self, Read, Write};

@@ -1,5 +1,5 @@
-//! The content of files with changes: blocks, each with everything that has changed since the one
-//! before. A file is only a row of blocks, so that another one can follow.
+//! The format of change files. Each block holds everything that has changed since the previous
+//! block. A file is a plain sequence of blocks, so that files can be concatenated.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! What a repository has, sorted into timelines. Listing, choosing, verifying and retention all begin here.
+//! The catalog of a repository: its files, grouped into timelines. Listing, choosing, verifying and
+//! retention all start from the catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,4 +1,4 @@
-//! What one process knows of its timeline.
+//! The state that one process keeps about the timeline that its member is in.
 
 use std::path::PathBuf;
 use std::sync::Mutex;

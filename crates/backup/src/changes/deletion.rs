@@ -1,5 +1,6 @@
-//! Finds the deletions of a key or of a prefix. Each revision that deletes such keys is one deletion. That of an object
-//! of Kubernetes begins with the put that marks the object, or its namespace, as terminating.
+//! Finds the deletions of a key or of a prefix. Each revision that deletes such keys is one
+//! deletion. The deletion of a Kubernetes object begins with the put that marks the object, or its
+//! namespace, as terminating.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};

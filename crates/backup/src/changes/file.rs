@@ -1,9 +1,10 @@
-//! The files with changes. Their names tell what they have, so that a listing is enough to know what can be
-//! restored. `TIME-after-N-until-M-entries-I-J-seconds-S-HISTORY.changes` has the positions after (N, I) until
-//! (M, J) of a timeline, and knows the position for each of S seconds from TIME on.
+//! The names of change files. A name describes the file's contents, so a listing is enough to
+//! determine what can be restored. `TIME-after-N-until-M-entries-I-J-seconds-S-HISTORY.changes`
+//! holds the positions after (N, I) up to (M, J) of a timeline, and the position for each of the S
+//! seconds from TIME on.
 //!
-//! Format version 1 has written `TIME-after-N-until-M-CHAIN.changes`. Those with the same chain continue each other, and
-//! the record of a backup names the chain that follows it.
+//! Files of format version 1 are named `TIME-after-N-until-M-CHAIN.changes`. Files with the same
+//! chain continue each other, and the record of a backup names the chain that follows the backup.
 
 use std::cmp::Reverse;
 use std::io::{self, Read};

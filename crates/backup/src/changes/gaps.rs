@@ -1,4 +1,5 @@
-//! Finds the changes that are missing between two backups, also where one timeline follows another.
+//! Finds the changes that are missing between two backups, including where one timeline follows
+//! another.
 
 use super::catalog::{Catalog, ListedTimeline};
 use crate::repository::Backup;

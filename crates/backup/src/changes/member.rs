@@ -1,4 +1,4 @@
-//! Finds the timeline that a member is in, or begins one.
+//! Finds the timeline that a member is in, or starts a new timeline.
 
 use std::io;
 use std::sync::PoisonError;

@@ -1,4 +1,5 @@
-//! Makes a snapshot file of a recovery point: the rows of a backup, and those of the changes after it.
+//! Makes a snapshot file of a recovery point: the rows of a backup, and those of the changes after
+//! it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;

@@ -1,15 +1,19 @@
-//! The changes between two backups, so that any recovery point can be restored. The leader saves them a few seconds
-//! after they were made: rows of etcd's bucket `key`, and each change of a lease, a user or a role.
+//! The changes between two backups, which allow any recovery point to be restored. The leader saves
+//! the changes a few seconds after they were made. They consist of the rows of etcd's bucket `key`,
+//! and of each change to a lease, a user or a role.
 //!
-//! - `block` and `file`: what is saved, and under which names. `catalog` sorts a repository into timelines.
-//! - `member` finds the `current_timeline` of a member, `resume` where it can go on, and `ship` saves its changes
-//!   with the `time_index` of their times. `gaps` finds what is missing, and `retention` removes what no backup needs.
-//!   `protection` holds each member to the encryption and the retention of its cluster.
-//! - `points` finds a `point` by its revision, by `times` or by a `deletion`, and `merge` makes a snapshot
-//!   of it from a backup and the changes after that.
+//! - `block` and `file` define the contents and the names of change files. `catalog` groups the
+//!   files of a repository into timelines.
+//! - `member` finds the `current_timeline` of a member, and `resume` finds the position at which
+//!   saving can continue. `ship` saves the changes together with their `time_index`. `gaps` finds
+//!   missing changes, and `retention` removes the files that no backup needs. `protection` enforces
+//!   the cluster's encryption and retention on each member.
+//! - `points` finds a recovery `point` by revision, by time (`times`) or by a `deletion`. `merge`
+//!   builds the snapshot of that point from a backup and the changes after it.
 //!
-//! A new leader continues the last file only if it has the same state there, and all changes since. Otherwise
-//! it leaves a gap and makes a backup. So files of one timeline that touch each other continue each other.
+//! A new leader continues after the last file only if it had the same state at that position and
+//! has all changes since. Otherwise it leaves a gap and makes a backup. Adjacent files of one
+//! timeline therefore always continue each other.
 
 mod block;
 mod catalog;

@@ -1,4 +1,4 @@
-//! One recovery point: a backup, and the files that lead from it to a position.
+//! One recovery point: a backup, and the change files that lead from that backup to a position.
 
 use std::path::{Path, PathBuf};
 

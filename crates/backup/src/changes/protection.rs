@@ -1,5 +1,6 @@
-//! Encryption, retention and the change log belong to the cluster. Its newest backup notes them, and they hold for each member that
-//! saves later, whatever its own flags say.
+//! Enforces the cluster's settings for encryption, retention and the change log. The newest backup
+//! records these settings, and they apply to every member that saves later, regardless of that
+//! member's own flags.
 
 use super::catalog::{Catalog, ListedTimeline};
 use crate::backend::Backend;

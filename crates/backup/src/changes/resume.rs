@@ -1,5 +1,5 @@
-//! Compares a member with the last that a repository has of a timeline: whether it has come the same way, and whether
-//! it can go on with the changes where they end.
+//! Compares a member with the end of a timeline in the repository, to decide whether the member has
+//! the same history and can continue saving changes from that position.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Removes the backups of a timeline that newer ones replace, and the changes that no backup needs then.
+//! Removes the backups of a timeline that are superseded by newer backups, and the changes that no
+//! remaining backup needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

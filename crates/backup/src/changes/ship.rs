@@ -1,5 +1,6 @@
-//! Saves the changes of a member's store, block after block. Each block is a file of its own, and small ones
-//! are joined later. A bucket with versions keeps every upload, so no file is written again as it grows.
+//! Saves the changes of a member's store, block by block. Each block is written as a separate file,
+//! and small files are merged later. A file is never rewritten as it grows, because a versioned
+//! bucket would keep every upload.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

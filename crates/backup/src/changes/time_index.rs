@@ -1,4 +1,4 @@
-//! Remembers which position the store had when, until that is saved.
+//! The time index, which records the store's position at each time until these records are saved.
 
 use std::collections::VecDeque;
 

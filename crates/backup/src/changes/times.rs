@@ -1,5 +1,6 @@
-//! Finds the position that a line of changes had at a time. Nothing is known about a second in which no leader
-//! noted it, and a clock that went back has shown some seconds twice.
+//! Finds the position that a sequence of changes had reached at a given time. There is no position
+//! for a second in which no leader recorded one, and some seconds occur twice if a clock was set
+//! back.
 
 use kelson_storage::Position;
 

@@ -1,4 +1,4 @@
-//! Asks for recovery points, and compares the answers with the model.
+//! Requests recovery points, and compares the results with the model.
 
 use std::fs;
 

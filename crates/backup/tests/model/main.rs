@@ -1,11 +1,14 @@
-//! A seeded model of a cluster and its backups. It draws writes, leases, users, compactions, changes of the leader
-//! and of members, restarts, crash loops, migrations, snapshots to new leaders, manual backups, restores, rollbacks,
-//! jumps of the clock, new keys, members with weaker flags, rehearsals, restored clusters that never save, other
-//! clusters in the repository, and a repository that is away, full, loses files or fails reads and listings. Then it
-//! asks for recovery points. Each answer must be the model's state or a refusal. None is refused that the list has
-//! promised, nor one in the span of retention unless it is listed as a gap.
+//! A seeded model of a cluster and its backups. It randomly generates writes, leases, users,
+//! compactions, changes of the leader and of members, restarts, crash loops, migrations, snapshots
+//! to new leaders, manual backups, restores, rollbacks, jumps of the clock, new keys, members with
+//! weaker flags, rehearsals, restored clusters that never save, other clusters in the repository,
+//! and a repository that is unreachable, is full, loses files or fails reads and listings. Then it
+//! asks for recovery points. Each answer must be the model's state or a refusal. No listed recovery
+//! point may be refused, and neither may a point within the retention period unless it lies in a
+//! listed gap.
 //!
-//! `KELSON_BACKUP_SEEDS=1..1001` chooses the seeds. Stores, files and keys are real; Raft and the clock are not.
+//! `KELSON_BACKUP_SEEDS=1..1001` chooses the seeds. Stores, files and keys are real; Raft and the
+//! clock are not.
 
 mod ask;
 mod cluster;

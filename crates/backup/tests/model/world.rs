@@ -1,4 +1,4 @@
-//! What happens to the cluster and to its repository.
+//! The random events that the model applies to the cluster and to its repository.
 
 use std::collections::BTreeSet;
 use std::fs;

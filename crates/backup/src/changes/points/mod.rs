@@ -1,4 +1,5 @@
-//! Finds the recovery points that can be restored: each is a backup, and the changes after it up to a position.
+//! Finds the recovery points that can be restored: each is a backup, and the changes after it up to
+//! a position.
 
 use std::collections::BTreeMap;
 

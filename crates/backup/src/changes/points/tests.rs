@@ -1,4 +1,4 @@
-//! Recovery points, on files of changes that are made up for them.
+//! Tests of recovery points, with synthetic change files.
 
 use super::super::block::tests::block;
 use super::super::file::tests::{X, Y, file};
