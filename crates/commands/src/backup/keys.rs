@@ -1,5 +1,5 @@
-//! `kelson backup restore-keys`: writes keys of a backup into a running cluster, as a client. Watchers
-//! see ordinary puts with new revisions.
+//! `kelson backup restore-keys`: writes keys of a backup into a running cluster, as a client.
+//! Watchers see ordinary puts with new revisions.
 
 use std::collections::HashSet;
 use std::error::Error;

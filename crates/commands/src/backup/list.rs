@@ -1,4 +1,4 @@
-//! `kelson backup list`. As text, it names timelines only if the repository has several.
+//! `kelson backup list`. The text output shows timelines only if the repository has several.
 
 use kelson_backup::changes::{Catalog, Gap, ListedTimeline, Range, RecoveryPoints, Stretch};
 use kelson_backup::{Backup, BackupError, Found, Repository};

@@ -1,9 +1,10 @@
-//! `kelson backup`: the commands for the backups that a cluster makes by itself. Only `prune` changes their
-//! directory or bucket.
+//! `kelson backup`: the commands for the backups that a cluster makes by itself. Only `prune`
+//! changes their directory or bucket.
 //!
-//! `args` defines the flags. `list` shows what a repository has, and `verify` checks it. `point` chooses the recovery
-//! point, and `restore` makes a member of it. `keys` writes some of its keys into a running cluster. `now` asks
-//! the cluster for a backup, or ends its backups.
+//! `args` defines the flags. `list` shows the contents of a repository, and `verify` checks it.
+//! `point` chooses the recovery point, and `restore` creates a member from that point. `keys`
+//! writes selected keys of a recovery point into a running cluster. `now` asks the cluster for a
+//! backup, or turns its backups off.
 
 mod args;
 mod keys;

@@ -1,5 +1,5 @@
-//! `kelson backup now`: finds the member that makes the backups, and asks it for one. `kelson backup off` tells
-//! the cluster that it needs none any more.
+//! `kelson backup now` finds the member that makes the backups, and requests a backup from it.
+//! `kelson backup off` records in the cluster that no more backups are expected.
 
 use clap::ArgMatches;
 use kelson_api::etcdserverpb::MemberListRequest;

@@ -1,4 +1,4 @@
-//! Reads the flags that choose a recovery point, and tells the user which one that is.
+//! Reads the flags that choose a recovery point, and prints which recovery point was chosen.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,5 @@
-//! `kelson backup restore`: makes a member of a new cluster from a recovery point. It only reads the repository.
+//! `kelson backup restore`: makes a member of a new cluster from a recovery point. It only reads
+//! the repository.
 
 use std::path::Path;
 

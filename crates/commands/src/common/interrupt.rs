@@ -1,4 +1,5 @@
-//! Ends a command on SIGINT, SIGTERM and SIGHUP, after its temporary files are removed: they hold users' data, often decrypted.
+//! Ends a command on SIGINT, SIGTERM and SIGHUP, after its temporary files are removed: they hold
+//! users' data, often decrypted.
 
 use std::fs::{self, Permissions};
 use std::io;

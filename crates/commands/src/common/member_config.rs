@@ -1,5 +1,5 @@
-//! `--member-config`: takes the settings of a command from the file that starts the member on this machine. A flag
-//! on the command line counts before the file.
+//! `--member-config`: takes the settings of a command from the file that starts the member on this
+//! machine. A flag on the command line takes precedence over the file.
 
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;

@@ -2,9 +2,11 @@
 //!
 //! - `output` replaces the printing macros, and `print` formats tables and sizes.
 //! - `progress` shows the progress of a long command.
-//! - `failure` has the errors and the exit codes.
-//! - `interrupt` removes temporary files after a signal, and `signals` lets a command shut down gracefully.
-//! - `member_config` implements `--member-config`, which reads the settings of a command from those of a member.
+//! - `failure` defines the errors and the exit codes.
+//! - `interrupt` removes temporary files after a signal, and `signals` lets a command shut down
+//!   gracefully.
+//! - `member_config` implements `--member-config`, which reads the settings of a command from those
+//!   of a member.
 //! - `room` checks the free space in a work directory.
 
 #[macro_use]

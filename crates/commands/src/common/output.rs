@@ -1,5 +1,6 @@
-//! Standard output and standard error. The macros of the standard library panic if the reader is gone, as
-//! behind `| head`. These take their place in all later modules.
+//! Printing macros for standard output and standard error. The standard library's macros panic if
+//! the reader has closed the pipe, as `| head` does. All other modules of this crate use these
+//! replacements.
 
 use std::io::Write;
 

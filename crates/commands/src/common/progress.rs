@@ -1,6 +1,6 @@
 //! Shows the progress of a long command on standard error: on a terminal one line that changes,
-//! elsewhere a new line every ten seconds. Short commands show nothing. The crate indicatif draws only on a
-//! terminal, so the log of a long restore would stay empty.
+//! elsewhere a new line every ten seconds. Short commands show nothing. The crate indicatif draws
+//! only on a terminal, so the log of a long restore would stay empty.
 
 use std::io::{IsTerminal, Write};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};

@@ -1,4 +1,5 @@
-//! Keeps a command from filling the disk of its work directory, which may also be the disk of the store.
+//! Keeps a command from filling the disk of its work directory, which may also be the disk of the
+//! store.
 
 use std::io;
 use std::path::{Path, PathBuf};

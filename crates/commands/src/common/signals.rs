@@ -1,4 +1,4 @@
-//! The signals that end the client.
+//! Handles the signals that end a client command.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

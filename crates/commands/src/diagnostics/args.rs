@@ -1,4 +1,4 @@
-//! The command lines.
+//! The command lines of the diagnostic commands.
 
 use clap::{Arg, Command, value_parser};
 

@@ -1,4 +1,5 @@
-//! `kelson diagnose`: one archive for somebody who helps. The members leave their secrets out.
+//! `kelson diagnose`: writes one archive with diagnostic data, for a support request. The members
+//! omit their secrets.
 
 use std::fs::OpenOptions;
 use std::io;

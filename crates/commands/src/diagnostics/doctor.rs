@@ -1,4 +1,5 @@
-//! `kelson doctor`: the findings of a running cluster, of the files of a stopped member, or of both.
+//! `kelson doctor`: the findings of a running cluster, of the files of a stopped member, or of
+//! both.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! `kelson events`: what has happened to a running cluster, or to a member by its files.
+//! `kelson events`: prints the event log of a running cluster, or of one member from its files.
 
 use std::path::Path;
 

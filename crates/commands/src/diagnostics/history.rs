@@ -1,4 +1,5 @@
-//! `kelson history`: finds the versions of a key or of an object of Kubernetes, in a store or in another source.
+//! `kelson history`: finds the versions of a key or of an object of Kubernetes, in a store or in
+//! another source.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;

@@ -1,4 +1,5 @@
-//! `kelson inspect`: what fills a snapshot, a backup or a data directory.
+//! `kelson inspect`: shows which keys take up the space in a snapshot, a backup or a data
+//! directory.
 
 use std::collections::HashMap;
 use std::error::Error;

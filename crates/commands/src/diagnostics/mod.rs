@@ -1,6 +1,6 @@
-//! The commands that answer questions: `top` and `inspect` say what fills and slows a store, `doctor`
-//! and `diagnose` what is wrong with it, and `events` and `history` what has happened to it and to a key.
-//! `log` prints the Raft log of a member.
+//! The diagnostic commands. `top` and `inspect` show the space usage and the load of a store, and
+//! `doctor` and `diagnose` report its problems. `events` and `history` show the past of a cluster
+//! and of a key. `log` prints the Raft log of a member.
 
 mod args;
 mod diagnose;

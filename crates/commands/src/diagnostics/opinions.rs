@@ -1,4 +1,5 @@
-//! Asks the members for their reports. Each asks the others itself, but may be the one that is cut off.
+//! Requests a report from each member. One member's report covers all members, but is not enough,
+//! because that member may be the one that is partitioned from the others.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

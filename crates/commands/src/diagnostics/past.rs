@@ -1,5 +1,6 @@
-//! Reads the versions of one key from a running store, by reads at earlier revisions. A watch from the past would be
-//! simpler, but makes etcd load the values of all keys since its start at once.
+//! Reads the versions of one key from a running store, by reads at earlier revisions. A watch from
+//! the past would be simpler, but makes etcd load the values of all keys since the watch's start
+//! revision at once.
 
 use bytes::Bytes;
 use kelson_api::Error;

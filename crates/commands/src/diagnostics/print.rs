@@ -1,4 +1,4 @@
-//! Tables and findings for a terminal. Their texts are escaped already.
+//! Prints tables and findings to a terminal. Their strings are already escaped.
 
 use kelson_report::model::{Finding, Report};
 use kelson_report::tables::{self, Cell, Table};

@@ -1,4 +1,5 @@
-//! Reads past changes from a store by a watch, because reads cannot tell which keys a revision has written.
+//! Reads past changes from a store with a watch, because range reads cannot show which keys were
+//! written at a revision.
 
 use std::time::Duration;
 

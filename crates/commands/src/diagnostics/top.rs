@@ -1,4 +1,5 @@
-//! `kelson top`: the tables of the status page, live on a terminal and once otherwise.
+//! `kelson top`: prints the tables of the status page. They are refreshed continuously on a
+//! terminal, and printed once otherwise.
 
 use std::cell::Cell;
 use std::io::{self, IsTerminal};

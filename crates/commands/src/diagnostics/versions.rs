@@ -1,4 +1,4 @@
-//! Prints the versions of a key, each with its difference from the one before.
+//! Prints the versions of a key, each with its difference from the previous version.
 
 use bytes::Bytes;
 use kelson_api::mvccpb::KeyValue;

@@ -1,5 +1,6 @@
-//! The most written keys, from the last revisions of a store. Under Kubernetes every client is kube-apiserver, so only
-//! the field manager tells which controller has written.
+//! Finds the most frequently written keys in the last revisions of a store. Under Kubernetes every
+//! client is kube-apiserver, so only an object's field manager identifies the controller that wrote
+//! it.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! The parts of the command line that all commands share, and the errors about wrong arguments.
-//! Flags may stand before and after their command. Each group of commands defines its own flags.
+//! Flags may appear before or after their command. Each group of commands defines its own flags.
 
 use std::ffi::OsString;
 use std::process::ExitCode;

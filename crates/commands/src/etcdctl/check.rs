@@ -1,6 +1,7 @@
-//! `check`: measures how fast the cluster takes writes, and how much memory they cost.
+//! `check`: measures how fast the cluster accepts writes, and how much memory they cost.
 //!
-//! It does not use `kelson bench`: its load and its verdicts are those of `etcdctl check`.
+//! The command does not use `kelson bench`, because its load and its verdicts must match
+//! `etcdctl check`.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};

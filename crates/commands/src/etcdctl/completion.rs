@@ -1,5 +1,5 @@
-//! `completion`, `man`, `options` and `version`: what the binary says about itself. All texts come
-//! from the definitions of the commands.
+//! `completion`, `man`, `options` and `version`: the commands that describe the binary itself. All
+//! texts come from the definitions of the commands.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! `endpoint`: asks each endpoint by itself for its health, status and hash.
+//! `endpoint`: asks each endpoint separately for its health, status and hash.
 
 use clap::Command;
 use futures::future::join_all;

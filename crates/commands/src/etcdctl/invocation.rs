@@ -1,4 +1,4 @@
-//! One command as it was called: its flags, its arguments, and the client that they configure.
+//! One invocation of a command: its flags, its arguments, and the client that they configure.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;

@@ -1,4 +1,5 @@
-//! `alarm`, `compaction`, `defrag`, `downgrade` and `move-leader`: the care of a running cluster.
+//! `alarm`, `compaction`, `defrag`, `downgrade` and `move-leader`: the maintenance of a running
+//! cluster.
 
 use clap::Command;
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;

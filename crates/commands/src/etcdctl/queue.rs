@@ -1,6 +1,6 @@
 //! The queue in which `lock` and `elect` wait. It uses the same keys as etcd's Go client, so that a
-//! lock also excludes programs with that client. Each process writes a key under a common prefix
-//! with a lease of its own. The oldest key has the lock, or leads.
+//! lock also excludes programs that use that client. Each process writes a key under a common
+//! prefix with a lease of its own. The owner of the oldest key holds the lock or is the leader.
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};

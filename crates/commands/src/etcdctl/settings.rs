@@ -1,5 +1,5 @@
 //! The settings that all commands share: from flags, or from the environment variables `ETCDCTL_*`
-//! of the same names. It also turns them into a connected client.
+//! of the same names. This module also turns them into a connected client.
 
 use std::ffi::OsString;
 use std::time::Duration;

@@ -1,5 +1,6 @@
 //! The command line of the tools: the flags of etcdutl, and of `etcdctl snapshot` before etcd 3.6.
-//! As there, flags may stand anywhere. Flags without a meaning here are accepted with a warning.
+//! As in those tools, flags may appear anywhere. Flags without a meaning here are accepted with a
+//! warning.
 
 use std::ffi::OsString;
 use std::process::ExitCode;

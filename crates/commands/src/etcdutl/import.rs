@@ -1,5 +1,5 @@
-//! The command `import`: makes Kelson's member from the files of an etcd before the first start on them,
-//! so that this start is quick.
+//! The command `import`: converts the files of an etcd member into a Kelson member ahead of time,
+//! so that Kelson's first start on these files is quick.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,5 @@
-//! `--skip-damaged` of `recover` and `export`: makes the copy, and lists what it lacks.
+//! `--skip-damaged` of `recover` and `export`: copies the readable data of a damaged member, and
+//! lists the data that is missing from the copy.
 
 use std::path::Path;
 

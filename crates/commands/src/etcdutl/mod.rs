@@ -1,9 +1,9 @@
 //! Commands for files, to be used while no member runs: `kelson snapshot`, `check`, `hashkv`,
 //! `defrag`, `export`, `import` and `version`. They use no network.
 //!
-//! If the binary is installed as `etcdutl` or `etcdctl`, it offers the same commands. Flags,
-//! output and exit codes are those of etcd's tools. `args` defines the flags, and `order` puts them
-//! behind their command. `snapshot`, `offline`, `import` and `completion` implement the commands, and
+//! If the binary is installed as `etcdutl` or `etcdctl`, it offers the same commands. Flags, output
+//! and exit codes are those of etcd's tools. `args` defines the flags, and `order` moves them after
+//! their command. `snapshot`, `offline`, `import` and `completion` implement the commands, and
 //! `print` formats the output.
 
 pub(crate) mod args;

@@ -1,4 +1,4 @@
-//! The order of the words on a command line.
+//! Reorders a command line so that the flags follow their command.
 
 use std::ffi::OsString;
 

@@ -1,4 +1,4 @@
-//! `kelson finalize`: ends the rollback window of a migrated cluster before its time.
+//! `kelson finalize`: ends the rollback window of a migrated cluster early.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! `kelson hand-back`: tells a cluster of Kelson members that one of them is going to run etcd.
+//! `kelson hand-back`: announces to a Kelson cluster that one of its members is going to run etcd.
 
 use std::process::ExitCode;
 

@@ -1,5 +1,5 @@
-//! Compares a member that is to go on alone with the backups of its cluster. It may have lagged, and the repository
-//! may have the acknowledged writes that it lacks.
+//! Compares the surviving member with the backups of its cluster. The member may have lagged
+//! behind, and the repository may contain acknowledged writes that the member lacks.
 
 use std::path::Path;
 

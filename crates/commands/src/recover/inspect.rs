@@ -1,4 +1,4 @@
-//! What the files of stopped members tell, and which other members answer.
+//! Reads the state of stopped members from their files, and checks which other members respond.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;

@@ -1,7 +1,8 @@
-//! `kelson recover`, for a cluster that has lost its quorum: `inspect` reads the files of stopped members
-//! and asks the others whether they run, `survivor` lets one member go on alone unless the `backups` have more, and `rejoin` adds
-//! the others again. A person decides which member goes on; nothing here does. `readdress` is for a
-//! cluster whose machines all got new addresses.
+//! `kelson recover`, for a cluster that has lost its quorum. `inspect` reads the files of stopped
+//! members and checks whether the other members are running. `survivor` lets one member continue
+//! alone, unless `backups` finds newer data in the repository. `rejoin` adds the other members
+//! again. The operator chooses the surviving member; this code never does. `readdress` is for a
+//! cluster whose machines all have new addresses.
 
 mod args;
 mod backups;

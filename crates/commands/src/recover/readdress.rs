@@ -1,4 +1,4 @@
-//! `kelson readdress`: tells a stopped member the new peer URLs of all members.
+//! `kelson readdress`: writes the new peer URLs of all members into the files of a stopped member.
 
 use std::collections::BTreeMap;
 use std::path::Path;

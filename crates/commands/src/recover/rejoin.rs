@@ -1,4 +1,4 @@
-//! `kelson recover --rejoin`: adds the member of this machine again to a cluster that has gone on
+//! `kelson recover --rejoin`: adds the member of this machine again to a cluster that has continued
 //! without it. It runs a [`Replacement`] over the client port, so the cluster may also run etcd.
 
 use std::collections::BTreeSet;

@@ -1,5 +1,6 @@
-//! `kelson recover --survivor --skip-damaged`: makes a survivor of what can be read of a damaged member. It is
-//! built beside that member, and takes its place in one step. The damaged files are kept.
+//! `kelson recover --survivor --skip-damaged`: builds a surviving member from the readable data of
+//! a damaged member. The new member is built beside the damaged member, and replaces it in one
+//! step. The damaged files are kept.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! `kelson recover --survivor`: makes a stopped member the only one of its cluster.
+//! `kelson recover --survivor`: makes a stopped member the only member of its cluster.
 
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! `-w json`: messages as Go's `encoding/json` writes them, with the field names of the protobuf
-//! files, numbers as numbers, and without fields that are empty. Some responses have another form
-//! in etcd's Go client, and keep it here.
+//! files, numbers as numbers, and without fields that are empty. Some responses have a different
+//! structure in etcd's Go client, and are printed with that structure.
 
 use std::sync::OnceLock;
 

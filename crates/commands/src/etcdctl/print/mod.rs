@@ -1,5 +1,5 @@
 //! Prints responses in the formats of etcdctl, byte for byte. Each format has a module; a response
-//! that a format does not know ends the command with an error, after the request was made.
+//! that a format does not support ends the command with an error, after the request was made.
 
 mod fields;
 mod json;

@@ -1,4 +1,4 @@
-//! `-w table`: lists of members and endpoints with lines around them. The simple format prints the
+//! `-w table`: lists of members and endpoints as tables with borders. The simple format prints the
 //! same rows with commas.
 
 use super::Answer;

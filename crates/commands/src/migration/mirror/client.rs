@@ -1,5 +1,6 @@
-//! One of the two clusters, and the requests that both need. The mirror waits out an outage for minutes,
-//! where a command would give up. `replay` repeats the transactions, which is not always safe.
+//! The connection to one of the two clusters, with the requests that are sent to both. The mirror
+//! retries for minutes during an outage, where another command would give up. Transactions are
+//! retried by `replay` instead, because retrying them is not always safe.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! Makes sure that the source and the target are two clusters. A mirror into its own source would
-//! write old values over newer ones.
+//! Makes sure that the source and the target are different clusters. A mirror into its own source
+//! would write old values over newer ones.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Compares who may do what in the two clusters. The mirror does not follow users and roles, because it cannot read
-//! passwords.
+//! Compares the users, roles and permissions of the two clusters. The mirror does not copy users
+//! and roles, because it cannot read passwords.
 
 use std::collections::BTreeMap;
 

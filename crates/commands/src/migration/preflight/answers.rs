@@ -1,4 +1,4 @@
-//! The result of each check. It is printed at once, because a check may take minutes.
+//! The results of the checks. Each result is printed immediately, because a check may take minutes.
 
 use std::fmt::Display;
 

@@ -1,4 +1,5 @@
-//! Asks each member at its peer URL for its release and its list of members, and this one for its health.
+//! Asks each member at its peer URL for its release and its list of members, and the local member
+//! for its health.
 
 use futures::future::join_all;
 use kelson_client::{Address, Connector, TlsOptions};

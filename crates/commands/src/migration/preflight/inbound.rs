@@ -1,7 +1,9 @@
-//! Finds out whether the other members can connect to this one. etcd also serves if only its own connections
-//! work, so nobody notices a firewall before its peer port, but Kelson needs both directions.
+//! Checks whether the other members can connect to this member. etcd keeps serving even if only its
+//! outgoing connections work, so a firewall in front of its peer port can go unnoticed. Kelson
+//! needs both directions.
 //!
-//! Each member keeps connections open to each etcd that it reaches, so the kernel's table of sockets tells.
+//! Each member keeps connections open to every etcd member that it can reach, so the kernel's
+//! socket table shows which members can connect.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

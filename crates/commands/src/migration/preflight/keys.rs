@@ -1,4 +1,5 @@
-//! Compares the hashes of the members' keys. A Kelson member that differs from a majority would stop.
+//! Compares the hashes of the members' keys. A Kelson member that differs from a majority would
+//! stop.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! The files, certificates and addresses that the settings name on this machine.
+//! Checks the files, certificates and addresses that the settings name on this machine.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,5 +1,5 @@
-//! Whether the keys fit into the memory that Kelson will have. It keeps room to delete them all at once, so it holds
-//! fewer than etcd does.
+//! Checks whether the keys fit into the memory that Kelson will have. Kelson reserves enough memory
+//! to delete all keys at once, so it holds fewer keys than etcd does.
 
 use std::path::Path;
 use std::time::Duration;

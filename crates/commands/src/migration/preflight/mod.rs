@@ -1,9 +1,10 @@
-//! `kelson preflight`: says beside a running etcd whether Kelson can take its place. It only reads: files,
-//! and pages of the members that need no login.
+//! `kelson preflight`: runs beside a running etcd member, and checks whether Kelson can replace it.
+//! The command only reads files, and HTTP endpoints of the members that need no login.
 //!
-//! `settings` finds etcd's settings, and `local` checks what they name on this machine. `cluster` asks the
-//! members, through `pages`, `inbound` sees whether they reach this one, and `keys` compares their hashes.
-//! `network` and `memory` try what Kelson needs beyond etcd. `outlook` says what the migration costs. Each adds to the `answers`.
+//! `settings` finds etcd's settings, and `local` checks the files and addresses that they name.
+//! `cluster` queries the members through `pages`, `inbound` checks that they can reach this member,
+//! and `keys` compares their hashes. `network` and `memory` check Kelson's additional requirements.
+//! `outlook` estimates the cost of the migration. Each module adds its results to `answers`.
 
 mod answers;
 mod cluster;

@@ -1,5 +1,6 @@
-//! Tries what Kelson needs of the network and etcd does not: HTTP/2 to each peer URL, and round trips well below the
-//! election timeout. The calls leave from the address that Kelson will use.
+//! Checks the network requirements that Kelson has and etcd does not: HTTP/2 to each peer URL, and
+//! round trips well below the election timeout. The requests are sent from the address that Kelson
+//! will use.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What the migration and a rollback need: room on disk, time, and etcd's quota.
+//! Estimates what the migration and a rollback need: disk space, time, and etcd's quota.
 
 use std::path::Path;
 

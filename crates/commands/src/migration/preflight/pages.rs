@@ -1,4 +1,5 @@
-//! Reads pages of the members. Those of the peer port need a member's certificate, but no user.
+//! Reads HTTP endpoints of the members. The endpoints on the peer port need a member's certificate,
+//! but no login.
 
 use std::net::IpAddr;
 use std::time::Duration;

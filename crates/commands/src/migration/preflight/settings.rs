@@ -1,4 +1,4 @@
-//! etcd's settings, read by the parser of the server.
+//! Reads etcd's settings with the parser of the Kelson server.
 
 use std::io;
 use std::path::Path;
