@@ -1,4 +1,5 @@
-//! `cargo xtask faults`, `operator` and `upgrade`: build what these long runs of `jepsen` need, and start them.
+//! `cargo xtask faults`, `operator` and `upgrade`: build what these long runs of `jepsen` need, and
+//! start them.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,6 +1,6 @@
 //! `cargo xtask guarantees`: generates docs/GUARANTEES.md from jepsen/claims.md (the promises and
-//! their tests). All tests and mutants that are named there, or in TRANSITIONS.md or MECHANISMS.md in
-//! docs/internals, must exist. `--check` fails if the document is out of date. No tests are run.
+//! their tests). All tests and mutants that are named there, or in TRANSITIONS.md or MECHANISMS.md
+//! in docs/internals, must exist. `--check` fails if the document is out of date. No tests are run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;

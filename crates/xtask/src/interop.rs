@@ -1,6 +1,6 @@
 //! `cargo xtask interop [--bin PATH] [--only NAME]`: tests a server with real client libraries and
-//! etcdctl, with TLS and without, and prints the outcome of each. `--only` selects the clients whose
-//! name contains NAME. `--only 'kelson ctl'` compares our own client with etcdctl.
+//! etcdctl, with TLS and without, and prints the outcome of each. `--only` selects the clients
+//! whose name contains NAME. `--only 'kelson ctl'` compares our own client with etcdctl.
 //!
 //! The clients are installed below target/clients from the lock files under tests/clients. A client
 //! that cannot be installed counts as failed.

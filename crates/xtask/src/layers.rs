@@ -1,7 +1,7 @@
 //! `cargo xtask layers`: checks which modules of a crate use which. The documentation at the top of
 //! a crate's lib.rs lists its modules, and each may use only those above it in this list. Besides,
-//! no files of a crate may use each other in a circle, except a module and those inside it. Among the
-//! crates, it checks the order of [`CRATES`], and which of them name openraft.
+//! no files of a crate may use each other in a cycle, except a module and those inside it. Among
+//! the crates, it checks the order of [`CRATES`], and which crates refer to openraft.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -10,7 +10,7 @@
 //! - `layers`: which modules may use which.
 //! - `mutants`: builds the mutants.
 //! - `golden`: the golden scripts.
-//! - `servers`: members for measurements, and what they use.
+//! - `servers`: members for measurements, and their resource usage.
 //! - `member`: a member for the tests of clients.
 //! - `restore`: proves that etcd can restore a snapshot.
 //! - `etcdctl`: compares what etcdctl prints.

@@ -1,9 +1,10 @@
-//! Builds the binaries that Kelson is compared with or works with, from the Go modules under tests/, whose
-//! go.sum files pin all sources. The results stay below target/.
+//! Builds the binaries that Kelson is compared with or works with, from the Go modules under
+//! tests/, whose go.sum files pin all sources. The results stay below target/.
 //!
 //! - `cargo xtask peers` builds etcd, etcdctl, etcdutl, benchmark, older releases of etcd and
-//!   etcdctl, and the S3 gateway versitygw in target/peers/bin, and installs SeaweedFS there. Patroni,
-//!   PostgreSQL, CoreDNS and Traefik go to target/peers/programs, and Helm to target/peers/helm.
+//!   etcdctl, and the S3 gateway versitygw in target/peers/bin, and installs SeaweedFS there.
+//!   Patroni, PostgreSQL, CoreDNS and Traefik go to target/peers/programs, and Helm to
+//!   target/peers/helm.
 //! - `kube` builds kube-apiserver with the same functions.
 //!
 //! Each binary has a stamp file with module, version and Go release. If the stamp still matches,

@@ -1,5 +1,6 @@
-//! `cargo xtask publish --to REGISTRY/PATH --tag TAG [STEP...]`: pushes the images in target/dist and a chart
-//! that names them, pulls both back, and runs them. crane and Helm take their logins from `docker login`.
+//! `cargo xtask publish --to REGISTRY/PATH --tag TAG [STEP...]`: pushes the images in target/dist
+//! and a chart that names them, pulls both back, and runs them. crane and Helm take their logins
+//! from `docker login`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

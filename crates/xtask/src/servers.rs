@@ -1,4 +1,4 @@
-//! Starts etcd or Kelson for measurements, and reads what they use.
+//! Starts etcd or Kelson for measurements, and reads their resource usage.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

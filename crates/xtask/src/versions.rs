@@ -1,5 +1,6 @@
-//! The matrix of etcd's releases. `cargo xtask releases` runs tests of mixed clusters beside each one of the
-//! last two years, and `cargo xtask migrations` migrates clusters of each origin from the usual ones.
+//! The test matrix of etcd's releases. `cargo xtask releases` runs tests of mixed clusters with
+//! each etcd release of the last two years. `cargo xtask migrations` migrates clusters of each
+//! origin from the commonly used releases.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! The CA certificates of the image: Mozilla's, from Debian's package. The bundle in `/etc/ssl` would
-//! add the private ones of the build machine.
+//! The CA certificates of the image: Mozilla's, from Debian's package. The bundle in `/etc/ssl`
+//! would add the private CAs of the build machine.
 
 use std::path::PathBuf;
 use std::{fs, io};

@@ -1,6 +1,6 @@
 //! The crates that the binary consists of: a bill of materials in the format CycloneDX, and their
-//! license texts, which have to come with the binary. cargo-cyclonedx and cargo-about would have to be
-//! installed first, and the lists must also name the libraries of the toolchain.
+//! license texts, which have to come with the binary. cargo-cyclonedx and cargo-about would have to
+//! be installed first, and the lists must also name the libraries of the toolchain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

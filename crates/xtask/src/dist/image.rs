@@ -1,4 +1,4 @@
-//! The container image, laid out as etcd's own: no shell, no entry point, the binaries in
+//! The container image, laid out like etcd's image: no shell, no entry point, the binaries in
 //! `/usr/local/bin`. It is written as an OCI archive, which `docker load` reads, too.
 
 use serde_json::{Value, json};

@@ -1,4 +1,5 @@
-//! `cargo xtask dist`: everything that an operator installs. docs/INSTALL.md says how.
+//! `cargo xtask dist`: builds all packages that an operator installs. docs/INSTALL.md describes the
+//! installation.
 //!
 //! One build of the binary serves all packages. They go to `target/dist/`, and the same commit
 //! gives the same bytes with the same compiler.

@@ -1,4 +1,5 @@
-//! The archive with the binaries, laid out as etcd's own: installers unpack it by these names.
+//! The release archive with the binaries. It is laid out like etcd's archive, because installers
+//! unpack the files by those names.
 
 use super::archive::{Entry, gzip, tar, with_parents};
 use super::{BINARIES, Release};

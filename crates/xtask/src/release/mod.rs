@@ -1,4 +1,5 @@
-//! `cargo xtask release [STEP...]`: checks the commit, and makes the files of a release in target/dist.
+//! `cargo xtask release [STEP...]`: checks the commit, and makes the files of a release in
+//! target/dist.
 
 mod smoke;
 

@@ -1,4 +1,4 @@
-//! Lets each package serve a put and a get, outside the checkout.
+//! Smoke tests that start each package outside the checkout, and run a put and a get against it.
 
 use std::fs;
 use std::path::{Path, PathBuf};

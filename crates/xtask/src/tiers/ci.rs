@@ -1,5 +1,5 @@
-//! `cargo xtask ci [STEP...]`: what `.ci/run` adds to the pre-commit checks. It needs root, Go and the languages of
-//! the clients.
+//! `cargo xtask ci [STEP...]`: what `.ci/run` adds to the pre-commit checks. It needs root, Go and
+//! the languages of the clients.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! The checks of CI that run no test.
+//! The lints: the checks of CI that run no tests.
 
 use std::collections::BTreeSet;
 use std::path::Path;

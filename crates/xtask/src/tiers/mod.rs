@@ -1,5 +1,6 @@
-//! The three tiers of tests: `pre_commit` before each commit, `ci` for each push, and `nightly` for the rest.
-//! Each is a list of `steps`. `.config/nextest.toml` says which Rust tests belong to which tier.
+//! The three tiers of tests: `pre_commit` before each commit, `ci` for each push, and `nightly` for
+//! the rest. Each is a list of `steps`. `.config/nextest.toml` says which Rust tests belong to
+//! which tier.
 
 pub(crate) mod ci;
 mod fuzzers;

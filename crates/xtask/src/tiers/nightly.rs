@@ -1,5 +1,5 @@
-//! `cargo xtask nightly [STEP...]`: the tests that are too slow for CI. The result of each step goes
-//! into [`REPORT`].
+//! `cargo xtask nightly [STEP...]`: the tests that are too slow for CI. The result of each step
+//! goes into [`REPORT`].
 
 use std::fs;
 use std::time::SystemTime;

@@ -1,5 +1,5 @@
-//! What each nightly step runs. The static binary of the packages loads no library, so the steps that
-//! preload the shim take the profile `fast`.
+//! The commands of each nightly step. The static binary of the packages cannot preload a library,
+//! so the steps that preload the shim use a binary built with the profile `fast`.
 
 use std::fs;
 use std::path::Path;

@@ -1,5 +1,6 @@
-//! `cargo xtask test [WORD...]`: the tests before each commit. They need only Rust and a C compiler,
-//! and build what they test. A word selects a step, the tests of a crate, or those whose name contains it.
+//! `cargo xtask test [WORD...]`: the tests before each commit. They need only Rust and a C
+//! compiler, and build what they test. A word selects a step, the tests of a crate, or those whose
+//! name contains it.
 
 use std::process::Command;
 
