@@ -25,13 +25,13 @@ static RECORD: Mutex<Record> = Mutex::new(Record { all: Vec::new(), unwritten: V
 static ADDED: Notify = Notify::const_new();
 
 /// Emits an event. `words` is the message of the log line.
-pub(crate) fn tell(code: &str, member: Option<u64>, words: &str, detail: &str) {
+pub(crate) fn emit(code: &str, member: Option<u64>, words: &str, detail: &str) {
     let member = member.map(|id| format!("{id:x}"));
     tracing::info!(event = code, "member-id" = member, detail, "{words}");
 }
 
 /// Like [`emit`], but emits the event as a warning, for a failure or a problem.
-pub(crate) fn tell_trouble(code: &str, member: Option<u64>, words: &str, detail: &str) {
+pub(crate) fn emit_warning(code: &str, member: Option<u64>, words: &str, detail: &str) {
     let member = member.map(|id| format!("{id:x}"));
     tracing::warn!(event = code, "member-id" = member, detail, "{words}");
 }
@@ -72,9 +72,9 @@ pub(crate) fn begin(member_dir: &Path, name: &str, id: u64) -> EventFile {
     let version = kelson_config::version::KELSON_VERSION;
     let start = format!("{name} ({id:x}) starts with Kelson {version}");
     if is_orderly {
-        tell(START, None, words, &start);
+        emit(START, None, words, &start);
     } else {
-        tell_trouble(CRASH, None, words, &format!("{start}, after it was killed or has crashed"));
+        emit_warning(CRASH, None, words, &format!("{start}, after it was killed or has crashed"));
     }
     let Record { all, unwritten } = &mut *RECORD.lock();
     // A takeover, or the election of a single voter, is emitted before the start event although it

@@ -62,7 +62,7 @@ pub(super) struct BackupHealth {
     /// The name of the newest verified backup, while this member is on duty.
     newest: Mutex<Option<String>>,
     /// The name of the newest verified backup, as another member last reported it.
-    heard: Mutex<Option<String>>,
+    reported_newest: Mutex<Option<String>>,
     /// The reason why the newest backup of the member on duty cannot be found in this member's
     /// repository.
     unshared: Mutex<Option<String>>,
@@ -89,22 +89,22 @@ impl BackupHealth {
         *self.newest.lock() = name;
     }
 
-    pub(super) fn tell(&self, metadata: &mut MetadataMap) {
+    pub(super) fn write_headers(&self, metadata: &mut MetadataMap) {
         self.ability().write(metadata);
         if let Some(name) = self.newest.lock().as_deref().and_then(|name| name.parse().ok()) {
             metadata.insert(NEWEST_HEADER, name);
         }
     }
 
-    pub(super) fn hear(&self, metadata: &MetadataMap) {
+    pub(super) fn observe_reply(&self, metadata: &MetadataMap) {
         if let Some(name) = metadata.get(NEWEST_HEADER).and_then(|name| name.to_str().ok()) {
-            *self.heard.lock() = Some(name.to_owned());
+            *self.reported_newest.lock() = Some(name.to_owned());
         }
     }
 
     /// Takes the name of the newest backup that another member has reported since the last call.
-    pub(super) fn take_heard(&self) -> Option<String> {
-        self.heard.lock().take()
+    pub(super) fn take_reported_newest(&self) -> Option<String> {
+        self.reported_newest.lock().take()
     }
 
     pub(super) fn set_unshared(&self, reason: Option<String>) {

@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 use super::BackupState;
 use super::health::{BackupAbility, BackupHealth};
 use crate::app::App;
-use crate::events::tell;
+use crate::events::emit;
 
 /// The pause after the first failure. The pause doubles with each further failure.
 const RETRY_MIN: Duration = Duration::from_secs(5);
@@ -223,7 +223,7 @@ impl Failures {
 
     pub(super) fn end(&mut self) {
         if !self.last.is_empty() {
-            tell("backup-trouble", None, self.texts.1, self.texts.1);
+            emit("backup-trouble", None, self.texts.1, self.texts.1);
         }
         self.health.record_success(self.texts.0);
         self.last.clear();

@@ -71,12 +71,12 @@ impl BackupState {
 
     /// Adds this feature's headers to a probe reply.
     pub(crate) fn write_headers(&self, headers: &mut MetadataMap) {
-        self.health.tell(headers);
+        self.health.write_headers(headers);
     }
 
     /// Reads the headers of another member's probe reply.
     pub(crate) fn observe_reply(&self, headers: &MetadataMap) {
-        self.health.hear(headers);
+        self.health.observe_reply(headers);
     }
 
     /// The metrics of scheduled backups. They are exported from the first call on.

@@ -309,7 +309,7 @@ impl Maker {
         let mut failures = Failures::new(&self.state, texts, RETRY_MAX.min(longest));
         let check = self.schedule.check();
         let mut order = None::<Order>;
-        let mut told = BTreeSet::new();
+        let mut logged = BTreeSet::new();
         while until_on_duty(&self.state).await {
             // Wait until the saving of changes has begun. A backup made earlier would not connect
             // to the first saved change.
@@ -342,7 +342,7 @@ impl Maker {
                 let _nobody_waits = order.answer.send(made.map_err(String::clone));
             }
             let rest = seen.and_then(|seen| {
-                self.report(&seen, &mut told);
+                self.report(&seen, &mut logged);
                 seen.removal
                     .map(|()| self.rest(seen.newest.time))
                     .map_err(|error| error.to_string())
@@ -429,7 +429,7 @@ impl Maker {
 
     /// Publishes the outcome of a cycle in the metrics, the health state and the log. `logged`
     /// holds the gaps that have already been logged.
-    fn report(&self, seen: &CycleOutcome, told: &mut BTreeSet<i64>) {
+    fn report(&self, seen: &CycleOutcome, logged: &mut BTreeSet<i64>) {
         let metrics = self.state.metrics();
         metrics.verified_time.set(i64::try_from(seen.newest.time.seconds()).unwrap_or(i64::MAX));
         metrics.verified_revision.set(seen.newest.revision);
@@ -443,13 +443,13 @@ impl Maker {
         let is_stronger = Keep { time: seen.keep.time.max(own.time), ..seen.keep } != own;
         self.state.health.set_held_retention(is_stronger.then(|| seen.keep.to_string()));
         metrics.gaps.set(i64::try_from(seen.gaps.len()).unwrap_or(i64::MAX));
-        for revision in seen.gaps.difference(told) {
+        for revision in seen.gaps.difference(logged) {
             tracing::warn!(
                 "not all changes after revision {revision} are saved, and those that are missing cannot be \
                  restored; a later backup has closed the gap"
             );
         }
-        told.clone_from(&seen.gaps);
+        logged.clone_from(&seen.gaps);
     }
 }
 

@@ -26,7 +26,7 @@ where
     let mut has_missed = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let heard = health.take_heard();
+        let reported_newest = health.take_reported_newest();
         if is_on_duty(&state) {
             // This member is on duty, so the other members check for its backups.
             health.set_unshared(None);
@@ -35,7 +35,7 @@ where
         }
         health.set_newest(None);
         let Some(name) =
-            heard.filter(|name| Instant::now() >= due || *name != checked && !has_missed)
+            reported_newest.filter(|name| Instant::now() >= due || *name != checked && !has_missed)
         else {
             continue;
         };

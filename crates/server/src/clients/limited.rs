@@ -8,7 +8,7 @@ use kelson_report::text::shortened;
 use parking_lot::Mutex;
 
 use super::client::Client;
-use crate::events::{LIMITED, tell_trouble};
+use crate::events::{LIMITED, emit_warning};
 
 /// A call counts as delayed if it has waited this long behind other calls of its own client.
 pub(crate) const DELAY_MIN: Duration = Duration::from_millis(100);
@@ -96,7 +96,7 @@ impl Limited {
         let name = &client.name;
         let detail =
             format!("Calls of {name} on \"{prefix}\" are {outcome} for lack of {resource}");
-        tell_trouble(LIMITED, None, "limiting a client", &detail);
+        emit_warning(LIMITED, None, "limiting a client", &detail);
     }
 
     /// Returns the rows of the clients that were limited within [`ROW_LIFETIME`].

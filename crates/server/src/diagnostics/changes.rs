@@ -9,7 +9,7 @@ use kelson_api::etcdserverpb::{AlarmMember, Member};
 use kelson_raft::member_name;
 use kelson_storage::Reader;
 
-use crate::events::{tell, tell_trouble};
+use crate::events::{emit, emit_warning};
 use crate::migration::Migration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,39 +44,39 @@ pub(crate) fn run(migration: Arc<Migration>) -> impl Future<Output = ()> {
             let now = reader.applied();
             if applied.replace(now) != Some(now) {
                 let new = View::of(&reader);
-                tell_removals(&old, &new);
-                new.members.iter().for_each(|row| tell_member(&migration, &old, &new, row));
-                tell_alarms(&reader, &old, &new);
+                emit_removals(&old, &new);
+                new.members.iter().for_each(|row| emit_member_changes(&migration, &old, &new, row));
+                emit_alarms(&reader, &old, &new);
                 old = new;
             }
         }
     }
 }
 
-fn tell_removals(old: &View, new: &View) {
+fn emit_removals(old: &View, new: &View) {
     for id in new.removed.iter().filter(|id| !old.removed.contains(id)) {
         let row = old.members.iter().find(|row| row.id == *id && !row.name.is_empty());
         let name = row.map_or_else(String::new, |row| format!(", {},", row.name));
         let detail = format!("Member {id:x}{name} is removed");
-        tell("member-removed", Some(*id), "removed member", &detail);
+        emit("member-removed", Some(*id), "removed member", &detail);
     }
 }
 
-fn tell_member(migration: &Migration, old: &View, new: &View, row: &Member) {
+fn emit_member_changes(migration: &Migration, old: &View, new: &View, row: &Member) {
     let id = row.id;
     let urls = || row.peer_ur_ls.join(",");
     let name = || member_name(&migration.app.reader, id);
     let Some(before) = old.members.iter().find(|before| before.id == id) else {
         let kind = if row.is_learner { "a learner" } else { "a voter" };
         let detail = format!("Member {id:x} is added as {kind}, at {}", urls());
-        return tell("member-added", Some(id), "added member", &detail);
+        return emit("member-added", Some(id), "added member", &detail);
     };
     if before.is_learner && !row.is_learner {
-        tell("member-promoted", Some(id), "promote member", &format!("{} is promoted", name()));
+        emit("member-promoted", Some(id), "promote member", &format!("{} is promoted", name()));
     }
     if before.peer_ur_ls != row.peer_ur_ls {
         let detail = format!("{} has moved to {}", name(), urls());
-        tell("member-moved", Some(id), "updated member", &detail);
+        emit("member-moved", Some(id), "updated member", &detail);
     }
     // A member that has never started is counted as an etcd member, because it may start as one.
     let runs_etcd = new.etcds.contains(&id);
@@ -88,11 +88,11 @@ fn tell_member(migration: &Migration, old: &View, new: &View, row: &Member) {
             true => ("hand-back", "is handed back to etcd"),
             false => ("swap", "runs Kelson in place of etcd"),
         };
-        tell(code, Some(id), "a member changes its program", &format!("{} {change}", name()));
+        emit(code, Some(id), "a member changes its program", &format!("{} {change}", name()));
     }
 }
 
-fn tell_alarms(reader: &Reader, old: &View, new: &View) {
+fn emit_alarms(reader: &Reader, old: &View, new: &View) {
     let named = |alarm: &AlarmMember| {
         let kind = alarm.alarm().as_str_name();
         let member = member_name(reader, alarm.member_id);
@@ -100,10 +100,10 @@ fn tell_alarms(reader: &Reader, old: &View, new: &View) {
     };
     for alarm in new.alarms.iter().filter(|alarm| !old.alarms.contains(alarm)) {
         let detail = format!("{} is raised", named(alarm));
-        tell_trouble("alarm", Some(alarm.member_id), "alarm raised", &detail);
+        emit_warning("alarm", Some(alarm.member_id), "alarm raised", &detail);
     }
     for alarm in old.alarms.iter().filter(|alarm| !new.alarms.contains(alarm)) {
         let detail = format!("{} has ended", named(alarm));
-        tell("alarm-ended", Some(alarm.member_id), "alarm disarmed", &detail);
+        emit("alarm-ended", Some(alarm.member_id), "alarm disarmed", &detail);
     }
 }

@@ -55,7 +55,7 @@ pub(super) struct RotatingFile {
     /// failure. Log lines must not wait for the cleanup, and logging the failure needs the lock
     /// that guards this file.
     tidy: SyncSender<io::Result<()>>,
-    is_failure_told: bool,
+    is_failure_reported: bool,
 }
 
 impl RotatingFile {
@@ -78,7 +78,7 @@ impl RotatingFile {
             size_max: rules.size_max(),
             file,
             tidy,
-            is_failure_told: false,
+            is_failure_reported: false,
         })
     }
 
@@ -88,8 +88,8 @@ impl RotatingFile {
         if self.len > 0 && self.len + line.len() as u64 > self.size_max {
             let rotated = self.rotate();
             let has_failed = rotated.is_err();
-            if !(has_failed && self.is_failure_told) {
-                self.is_failure_told = self.tidy.try_send(rotated).is_ok() && has_failed;
+            if !(has_failed && self.is_failure_reported) {
+                self.is_failure_reported = self.tidy.try_send(rotated).is_ok() && has_failed;
             }
         }
         self.file.write_all(line)?;
@@ -222,7 +222,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         // With the timestamp added, the file name is too long, so the rotation fails.
         let path = dir.path().join("a".repeat(250));
-        let (tidy, told) = sync_channel(9);
+        let (tidy, results) = sync_channel(9);
         let mut file = RotatingFile {
             size_max: 1,
             tidy,
@@ -230,7 +230,7 @@ mod tests {
         };
         (0..4).for_each(|_| file.write_line(b"line\n").expect("writes"));
         assert_eq!(fs::read_to_string(path).expect("reads"), "line\n".repeat(4));
-        assert_eq!(told.try_iter().map(|rotated| rotated.is_err()).collect::<Vec<_>>(), [true]);
+        assert_eq!(results.try_iter().map(|rotated| rotated.is_err()).collect::<Vec<_>>(), [true]);
     }
 
     #[test]

@@ -62,21 +62,27 @@ impl Binaries {
 
     /// Records a member's probe reply. Returns whether the member has changed its binary within a
     /// rollback window, which the Raft log does not record.
-    pub(super) fn hear(&self, member: u64, binary: Binary, metadata: &MetadataMap) -> bool {
-        let told = metadata.get(ETCD_SEEN_AGO).and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
-        let seen_ago_ms = if binary == Binary::Etcd { Some(0) } else { told };
+    pub(super) fn observe_reply(
+        &self,
+        member: u64,
+        binary: Binary,
+        metadata: &MetadataMap,
+    ) -> bool {
+        let reported_ms =
+            metadata.get(ETCD_SEEN_AGO).and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+        let seen_ago_ms = if binary == Binary::Etcd { Some(0) } else { reported_ms };
         let mut known = self.known.lock();
         let seen =
             seen_ago_ms.and_then(|ago| Instant::now().checked_sub(Duration::from_millis(ago)));
         known.etcd_seen = known.etcd_seen.max(seen);
-        known.had_window.extend(told.map(|_| member));
+        known.had_window.extend(reported_ms.map(|_| member));
         let before = known.binaries.insert(member, binary);
         before.is_some_and(|before| before != binary) && known.had_window.contains(&member)
     }
 
     /// Adds the time at which an etcd was last seen to a probe reply. Only the time in this
     /// member's own files is sent: a time from another member would move later with each hop.
-    pub(super) fn tell(rollback: &RollbackState, metadata: &mut MetadataMap) {
+    pub(super) fn write_headers(rollback: &RollbackState, metadata: &mut MetadataMap) {
         if let Some(window) = rollback.window().filter(|window| window.is_open()) {
             let ago = window.etcd_seen().elapsed().as_millis() as u64;
             metadata.insert(ETCD_SEEN_AGO, ago.into());

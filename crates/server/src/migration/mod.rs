@@ -30,7 +30,7 @@ use tonic::Response;
 use tonic::metadata::MetadataMap;
 
 use crate::app::App;
-use crate::events::tell;
+use crate::events::emit;
 use binaries::{Binaries, Binary, WindowDeadline};
 
 /// This member's view of the etcd members and the rollback windows in its cluster.
@@ -80,7 +80,7 @@ impl Migration {
 
     /// Adds this feature's header to a probe reply.
     pub(crate) fn write_headers(&self, headers: &mut MetadataMap) {
-        Binaries::tell(&self.app.rollback, headers);
+        Binaries::write_headers(&self.app.rollback, headers);
     }
 
     /// Reads a member's probe reply. Within a rollback window, only these replies show that a
@@ -90,9 +90,9 @@ impl Migration {
             true => (Binary::Etcd, "hand-back", "runs etcd again"),
             false => (Binary::Kelson, "swap", "runs Kelson in place of etcd"),
         };
-        if self.binaries.hear(member, binary, answer.metadata()) {
+        if self.binaries.observe_reply(member, binary, answer.metadata()) {
             let detail = format!("{} {change}", member_name(&self.app.reader, member));
-            tell(code, Some(member), "a member changes its program", &detail);
+            emit(code, Some(member), "a member changes its program", &detail);
         }
     }
 }

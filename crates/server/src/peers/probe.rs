@@ -24,7 +24,7 @@ use tonic::{Code, Response};
 use super::leader_quality::{SLOW_LEADER, write_avoidance};
 use super::probes::Probes;
 use crate::app::App;
-use crate::events::{tell, tell_trouble};
+use crate::events::{emit, emit_warning};
 
 /// Time between two requests to a member that does not answer. Member changes require a member to
 /// have answered for some time, so the first answer must not come late. Source: how often etcd
@@ -138,9 +138,9 @@ pub(crate) async fn run(app: App, probes: Arc<Probes>, on_reply: ReplyObserver) 
 async fn notify_removed(app: App, member: u64) -> u64 {
     if app.reader.removed_members().contains(&member) {
         let mut client = SideClient::new(app.node.peer_channel(member));
-        let told = client.version(Node::removal_notice(VersionRequest {}));
+        let notice = client.version(Node::removal_notice(VersionRequest {}));
         // A member that misses this notice detects its removal when its own requests are refused.
-        let _answer = tokio::time::timeout(ANSWER_TIME, told).await;
+        let _answer = tokio::time::timeout(ANSWER_TIME, notice).await;
     }
     member
 }
@@ -171,7 +171,7 @@ async fn ask(app: App, probes: Arc<Probes>, on_reply: ReplyObserver, member: u64
             probes.record_headers(member, headers);
             if probes.version(member).is_some() && probes.active_since(member).is_none() {
                 let detail = format!("{} answers again", member_name(&app.reader, member));
-                tell("answer", Some(member), "remote peer answers again", &detail);
+                emit("answer", Some(member), "remote peer answers again", &detail);
             }
             probes.record_answer(member, answer.etcd_version, Instant::now());
             // An etcd member sends no probes, and its messages arrive over connections that this
@@ -199,7 +199,7 @@ async fn ask(app: App, probes: Arc<Probes>, on_reply: ReplyObserver, member: u64
                 {
                     let detail =
                         format!("{} refuses requests: {reason}", member_name(&app.reader, member));
-                    tell_trouble("refused", None, "a remote peer refuses this member", &detail);
+                    emit_warning("refused", None, "a remote peer refuses this member", &detail);
                 }
             }
             if probes.record_failure(member) {
@@ -207,7 +207,7 @@ async fn ask(app: App, probes: Arc<Probes>, on_reply: ReplyObserver, member: u64
                 peers.disconnected.with_label_values(&[&own, &to]).inc();
                 let words = "lost TCP streaming connection with remote peer";
                 let detail = format!("{} does not answer", member_name(&app.reader, member));
-                tell_trouble("no-answer", Some(member), words, &detail);
+                emit_warning("no-answer", Some(member), words, &detail);
             }
         }
     }

@@ -37,7 +37,7 @@ struct PeerState {
     /// Since when the peer has replied to every probe.
     active_since: Option<Instant>,
     /// When the last probe from the peer arrived.
-    last_heard: Option<Instant>,
+    last_call: Option<Instant>,
     /// Since when the peer has been sending probes without replying to this member's probes.
     only_calls_since: Option<Instant>,
     /// The version in the peer's last reply.
@@ -100,7 +100,7 @@ impl Probes {
         let is_active = {
             let mut members = self.members.lock();
             let peer = members.entry(member).or_default();
-            let has_paused = peer.last_heard.replace(now).is_none_or(|last| now - last >= CALL_GAP);
+            let has_paused = peer.last_call.replace(now).is_none_or(|last| now - last >= CALL_GAP);
             let since = peer.only_calls_since.filter(|_| !has_paused).unwrap_or(now);
             peer.only_calls_since = peer.active_since.is_none().then_some(since);
             peer.active_since.is_some()
@@ -115,14 +115,14 @@ impl Probes {
     pub(crate) fn only_answers(&self, member: u64, since: Instant) -> bool {
         let members = self.members.lock();
         let Some(peer) = members.get(&member) else { return false };
-        peer.active_since.is_some() && peer.last_heard.is_none_or(|heard| heard < since)
+        peer.active_since.is_some() && peer.last_call.is_none_or(|call| call < since)
     }
 
     /// Returns the members that keep sending probes, but neither reply to this member's probes nor
     /// refuse them.
     pub(crate) fn only_calling(&self, now: Instant) -> Vec<u64> {
         let only_calls = |peer: &PeerState| {
-            let Some((first, last)) = peer.only_calls_since.zip(peer.last_heard) else {
+            let Some((first, last)) = peer.only_calls_since.zip(peer.last_call) else {
                 return false;
             };
             peer.refusal.is_none() && last - first >= CALL_GAP && now - last < CALL_GAP

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::RestoreState;
 use crate::app::App;
-use crate::events::tell;
+use crate::events::emit;
 use crate::migration::Migration;
 use crate::peers::key_hashes::others;
 use crate::peers::revisions::newest_state;
@@ -107,7 +107,7 @@ pub(super) async fn before_serving(
     state.awaits_raise.store(false, Relaxed);
     if let Some(raised) = app.reader.raised().filter(|_| pending.is_done(&app.reader)) {
         let detail = format!("The revision has risen from {} to {}", raised.from, raised.to);
-        tell("raise", None, "raised the revision, and compacted the earlier ones", &detail);
+        emit("raise", None, "raised the revision, and compacted the earlier ones", &detail);
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use super::caller::Caller;
 use super::hashing::{PasswordHasher, significant};
 use crate::app::App;
 use crate::auth::authenticator::NewToken;
-use crate::events::{USERS, tell};
+use crate::events::{USERS, emit};
 
 /// Serves users, roles and tokens.
 pub(super) struct AuthService {
@@ -37,7 +37,7 @@ impl AuthService {
         let event = event_of(&op);
         let revision = caller.change_auth(op).await?;
         if let Some((words, detail)) = event {
-            tell(USERS, None, words, &detail);
+            emit(USERS, None, words, &detail);
         }
         Ok(self.app.header(revision))
     }

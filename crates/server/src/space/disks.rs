@@ -29,14 +29,14 @@ pub(crate) struct Rooms {
     /// The free space that every member of some quorum has.
     pub(crate) quorum: u64,
     /// The smallest free space that any voter has reported.
-    least_told: u64,
+    least_reported: u64,
 }
 
 impl Rooms {
     /// Whether full disks keep the cluster from writing `bytes`. Members that are merely down do
     /// not count as full.
     pub(crate) fn lack(&self, bytes: u64) -> bool {
-        self.quorum < bytes && self.least_told < bytes
+        self.quorum < bytes && self.least_reported < bytes
     }
 }
 
@@ -63,12 +63,13 @@ impl DiskSurvey {
             grace.is_some_and(|(_, index)| node.log().bytes_after(index) < SILENT_BYTES);
         let silent_room = if is_in_grace { SILENT_BYTES } else { 0 };
         let own_room = voters.contains(&own).then(|| Some(node.disk_room()));
-        let told: Vec<_> = answers.rooms.iter().map(|(_, room)| *room).chain(own_room).collect();
-        let mut all: Vec<_> = told.iter().map(|room| room.unwrap_or(silent_room)).collect();
+        let reported: Vec<_> =
+            answers.rooms.iter().map(|(_, room)| *room).chain(own_room).collect();
+        let mut all: Vec<_> = reported.iter().map(|room| room.unwrap_or(silent_room)).collect();
         all.sort_unstable();
         Rooms {
             quorum: all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(u64::MAX),
-            least_told: told.into_iter().flatten().min().unwrap_or(u64::MAX),
+            least_reported: reported.into_iter().flatten().min().unwrap_or(u64::MAX),
         }
     }
 }

@@ -132,7 +132,7 @@ impl<S: WatchSource> Hub<S> {
                 self.serve(request).await;
             }
             self.advance().await;
-            self.tell_listeners();
+            self.notify_listeners();
         }
     }
 
@@ -173,7 +173,7 @@ impl<S: WatchSource> Hub<S> {
 
     /// Sends a progress notification to the watchers whose clients have read a revision that the
     /// hub has now reached.
-    fn tell_listeners(&mut self) {
+    fn notify_listeners(&mut self) {
         for group in
             self.listeners.take_due(self.position).chunk_by(|left, right| left.0 == right.0)
         {

@@ -21,7 +21,7 @@ type Listener = (StreamId, WatcherKey);
 
 /// The lowest and the highest revision of a topic's reads that still await a notification. If only
 /// the highest were kept, a member that always lags a little would never send a notification.
-struct Untold {
+struct PendingReads {
     lowest: i64,
     highest: i64,
 }
@@ -37,7 +37,7 @@ pub(super) struct Listeners {
     by_topic: BTreeMap<Topic, Audience>,
     topics: BTreeMap<Listener, [Topic; 2]>,
     /// The reads that await a notification. Every topic here is also in `by_topic`.
-    untold: BTreeMap<Topic, Untold>,
+    pending: BTreeMap<Topic, PendingReads>,
     /// The earliest end of a pause that delays a notification.
     next_due: Option<Instant>,
     pub(super) notices: Option<mpsc::Receiver<Notice>>,
@@ -68,17 +68,17 @@ impl Listeners {
             listeners.remove(&listener);
             if listeners.is_empty() {
                 self.by_topic.remove(&topic);
-                self.untold.remove(&topic);
+                self.pending.remove(&topic);
             }
         }
     }
 
     fn note_read(&mut self, topic: Topic, revision: i64) {
         if self.by_topic.contains_key(&topic) {
-            let only = Untold { lowest: revision, highest: revision };
-            let untold = self.untold.entry(topic).or_insert(only);
-            untold.lowest = untold.lowest.min(revision);
-            untold.highest = untold.highest.max(revision);
+            let only = PendingReads { lowest: revision, highest: revision };
+            let pending = self.pending.entry(topic).or_insert(only);
+            pending.lowest = pending.lowest.min(revision);
+            pending.highest = pending.highest.max(revision);
         }
     }
 
@@ -90,9 +90,9 @@ impl Listeners {
         }
         let mut due = Vec::new();
         self.next_due = None;
-        self.untold.retain(|topic, untold| {
+        self.pending.retain(|topic, pending| {
             let Some(audience) = self.by_topic.get_mut(topic) else { return false };
-            if untold.lowest > position {
+            if pending.lowest > position {
                 return true;
             }
             let now = Instant::now();
@@ -103,8 +103,8 @@ impl Listeners {
             }
             due.extend(&audience.listeners);
             audience.paused_until = now + PAUSE_PER_WATCHER * audience.listeners.len() as u32;
-            untold.lowest = position + 1;
-            untold.highest > position
+            pending.lowest = position + 1;
+            pending.highest > position
         });
         due.sort_unstable();
         due.dedup();
@@ -140,8 +140,13 @@ mod tests {
     async fn a_member_that_is_behind_tells_each_read_when_it_reaches_it() {
         let mut listeners = with_watchers(1);
         [10, 12, 14].into_iter().for_each(|revision| listeners.note_read(PODS, revision));
-        for (position, is_told) in [(9, false), (10, true), (10, false), (12, true), (14, true)] {
-            assert_eq!(listeners.take_due(position).len(), usize::from(is_told), "at {position}");
+        for (position, is_notified) in [(9, false), (10, true), (10, false), (12, true), (14, true)]
+        {
+            assert_eq!(
+                listeners.take_due(position).len(),
+                usize::from(is_notified),
+                "at {position}"
+            );
             tokio::time::advance(PAUSE_PER_WATCHER).await;
         }
         assert_eq!(listeners.take_due(15), []);
@@ -169,6 +174,6 @@ mod tests {
         listeners.note_read(PODS, i64::MAX);
         listeners.note_read(Topic::Key(2), 1);
         listeners.remove((7, 0));
-        assert_eq!(listeners.untold.len() + listeners.by_topic.len() + listeners.topics.len(), 0);
+        assert_eq!(listeners.pending.len() + listeners.by_topic.len() + listeners.topics.len(), 0);
     }
 }

@@ -48,7 +48,7 @@ pub(crate) async fn run(app: App, notices: Arc<ReadNotices>) {
         for member in members.iter().filter(|member| member.id != own) {
             let queue = queues.entry(member.id).or_insert_with(|| {
                 let (queue, reads) = mpsc::channel(READS_MAX);
-                tasks.spawn(tell(app.node.clone(), member.id, reads).boxed());
+                tasks.spawn(send_reads(app.node.clone(), member.id, reads).boxed());
                 queue
             });
             for read in &reads {
@@ -62,7 +62,7 @@ pub(crate) async fn run(app: App, notices: Arc<ReadNotices>) {
 
 /// Sends the queued reads to one member until the queue is closed. The RPC needs no timeout,
 /// because the connection detects an unresponsive member.
-async fn tell(node: Node, member: u64, mut queue: mpsc::Receiver<KeyRead>) {
+async fn send_reads(node: Node, member: u64, mut queue: mpsc::Receiver<KeyRead>) {
     let mut client = WatchesClient::new(node.peer_channel(member));
     loop {
         let mut reads = Vec::new();

@@ -91,21 +91,21 @@ impl ReadNotices {
     /// notified. With a `key`, the watchers whose range starts at that key are notified too, on any
     /// connection and any member. This never waits.
     pub(crate) fn note(&self, call: &Call, key: Option<&[u8]>, revision: i64) {
-        self.tell_hub(Topic::of_connection(&call.connection_budget), revision);
+        self.notify_hub(Topic::of_connection(&call.connection_budget), revision);
         let Some((key, to_peers)) = key.zip(self.to_peers.get()) else { return };
         let key_hash = key_hash(key);
-        self.tell_hub(Topic::Key(key_hash), revision);
+        self.notify_hub(Topic::Key(key_hash), revision);
         to_peers.try_send(KeyRead { key_hash, revision }).ok();
     }
 
     /// Records the reads that another member has reported. Returns whether any watcher on this
     /// member receives progress notifications.
     pub(crate) fn note_of_peer(&self, reads: &[KeyRead]) -> bool {
-        reads.iter().for_each(|read| self.tell_hub(Topic::Key(read.key_hash), read.revision));
+        reads.iter().for_each(|read| self.notify_hub(Topic::Key(read.key_hash), read.revision));
         self.listening_hub().is_some()
     }
 
-    fn tell_hub(&self, topic: Topic, revision: i64) {
+    fn notify_hub(&self, topic: Topic, revision: i64) {
         if let Some(hub) = self.listening_hub() {
             hub.try_send((topic, revision)).ok();
         }

@@ -91,7 +91,7 @@ pub(super) struct Watcher {
     pub(super) was_idle: bool,
     /// The revision up to which the client has been informed that the watcher has received all
     /// events.
-    pub(super) told: i64,
+    pub(super) notified_revision: i64,
     pub(super) reservation: Option<Reservation>,
 }
 
@@ -107,7 +107,7 @@ impl Watcher {
             WatcherState::Joining => self.interest.next > revision,
             WatcherState::Lagging => false,
         };
-        is_sent && self.start_revision <= revision && self.told <= revision
+        is_sent && self.start_revision <= revision && self.notified_revision <= revision
     }
 }
 
@@ -163,7 +163,7 @@ impl Watchers {
         let watcher = Watcher {
             watch_id,
             interest: Interest { watcher_key, range, filter, prev_kv, next, topics: None },
-            told: next - 1,
+            notified_revision: next - 1,
             start_revision: request.start_revision,
             state: WatcherState::Joining,
             fragment: request.fragment,

@@ -73,7 +73,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
                     && let Some(events) = &self.sending.events
                 {
                     watcher.is_active = true;
-                    watcher.told = events.revision();
+                    watcher.notified_revision = events.revision();
                 }
                 return Some(part);
             }
@@ -125,7 +125,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         let (frames, count) = events.frames(&watcher.interest, from);
         if count > 0 {
             watcher.is_active = true;
-            watcher.told = events.revision();
+            watcher.notified_revision = events.revision();
             self.subscription.hub.stats.count_events_sent(count as u64);
             let response =
                 WatchReply::events(self.source.header(events.revision()), watcher.watch_id, frames);

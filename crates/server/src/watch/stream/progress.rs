@@ -33,7 +33,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         for watcher in self.watchers.iter_mut().filter(|watcher| watcher.was_idle) {
             watcher.was_idle = false;
             if !watcher.is_active && watcher.is_synced(position) {
-                watcher.told = position;
+                watcher.notified_revision = position;
                 idle.push(watcher.watch_id);
             }
         }
@@ -48,8 +48,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
     pub(super) fn notify_after_read(&mut self, watcher_keys: &[WatcherKey], position: i64) {
         for watcher_key in watcher_keys {
             let Some(watcher) = self.watchers.get_mut(*watcher_key) else { continue };
-            if watcher.told < position && watcher.is_synced(position) {
-                watcher.told = position;
+            if watcher.notified_revision < position && watcher.is_synced(position) {
+                watcher.notified_revision = position;
                 let watch_id = watcher.watch_id;
                 self.send_progress(watch_id, position);
             }
