@@ -13,10 +13,10 @@ use crate::peers::probes::Probes;
 const HEADER: &str = "kelson-backups";
 const NEWEST_HEADER: &str = "kelson-newest-backup";
 /// How long a job must have failed before another member takes over.
-const GIVE_UP: Duration = Duration::from_secs(15);
+const TAKEOVER_AFTER: Duration = Duration::from_secs(15);
 /// A failure is forgotten after this time without an attempt, so that the member can take the duty
 /// and try again. This is longer than the pause between retries.
-const FORGET: Duration = Duration::from_secs(660);
+const FAILURE_LIFETIME: Duration = Duration::from_secs(660);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum BackupAbility {
@@ -128,12 +128,12 @@ impl BackupHealth {
     }
 
     /// Returns how long a backup job has been failing, or `None` if no job has failed for at least
-    /// [`GIVE_UP`].
+    /// [`TAKEOVER_AFTER`].
     pub(super) fn failing_for(&self) -> Option<Duration> {
         let failures = self.failures.lock();
-        let lasting = failures
-            .values()
-            .filter(|(first, last)| *last - *first >= GIVE_UP && last.elapsed() < FORGET);
+        let lasting = failures.values().filter(|(first, last)| {
+            *last - *first >= TAKEOVER_AFTER && last.elapsed() < FAILURE_LIFETIME
+        });
         lasting.map(|(first, _)| first.elapsed()).max()
     }
 

@@ -126,7 +126,7 @@ fn span(interval: &Interval, count: usize) -> Duration {
 }
 
 /// A request for an immediate backup, from `kelson backup now`.
-struct Order {
+struct ImmediateBackup {
     lowers_protection: bool,
     /// Receives the name and the timeline of the new backup, or the error.
     answer: oneshot::Sender<Result<(String, String), String>>,
@@ -159,7 +159,7 @@ pub(crate) struct Backups {
     schedule: Schedule,
     saved: watch::Receiver<Saved>,
     requests: mpsc::Sender<oneshot::Sender<()>>,
-    orders: mpsc::Sender<Order>,
+    orders: mpsc::Sender<ImmediateBackup>,
 }
 
 impl Backups {
@@ -175,7 +175,7 @@ impl Backups {
             watch::channel(if lag.is_zero() { Saved::Nothing } else { Saved::Unknown });
         let (requests, asked) = mpsc::channel(1);
         let (orders, ordered) = mpsc::channel(1);
-        let maker = Maker {
+        let scheduler = Scheduler {
             state: Arc::clone(state),
             schedule: schedule.clone(),
             current_timeline: Arc::clone(&current_timeline),
@@ -185,7 +185,7 @@ impl Backups {
             move || own.repository().and_then(|repository| repository.backend().names()).is_ok();
         let own = schedule.clone();
         let tasks = BackupTasks {
-            schedule: maker.run(saved.clone(), ordered).boxed(),
+            schedule: scheduler.run(saved.clone(), ordered).boxed(),
             stand_by: stand_by(Arc::clone(state), reads_repository).boxed(),
             sharing: sharing::run(Arc::clone(state), move || own.repository(), schedule.check())
                 .boxed(),
@@ -231,7 +231,7 @@ impl Backups {
     ) -> Option<Result<(String, String), String>> {
         let (order, answer) = oneshot::channel();
         let made = async {
-            self.orders.send(Order { lowers_protection, answer: order }).await.ok()?;
+            self.orders.send(ImmediateBackup { lowers_protection, answer: order }).await.ok()?;
             let made = answer.await.ok()?;
             Some(if made.is_ok() { self.save_all().await.and(made) } else { made })
         };
@@ -293,14 +293,18 @@ impl Backups {
 
 /// The task that makes each scheduled or requested backup while this member is on duty.
 #[derive(Clone)]
-struct Maker {
+struct Scheduler {
     state: Arc<BackupState>,
     schedule: Schedule,
     current_timeline: Arc<CurrentTimeline>,
 }
 
-impl Maker {
-    async fn run(self, mut saved: watch::Receiver<Saved>, mut orders: mpsc::Receiver<Order>) {
+impl Scheduler {
+    async fn run(
+        self,
+        mut saved: watch::Receiver<Saved>,
+        mut orders: mpsc::Receiver<ImmediateBackup>,
+    ) {
         let metrics = self.state.metrics();
         let interval = &self.schedule.interval;
         let longest = interval.longest(UtcTime::now().seconds());
@@ -308,7 +312,7 @@ impl Maker {
         let texts = ("the scheduled backup failed", "scheduled backups work again");
         let mut failures = Failures::new(&self.state, texts, RETRY_MAX.min(longest));
         let check = self.schedule.check();
-        let mut order = None::<Order>;
+        let mut order = None::<ImmediateBackup>;
         let mut logged = BTreeSet::new();
         while until_on_duty(&self.state).await {
             // Wait until the saving of changes has begun. A backup made earlier would not connect
@@ -320,12 +324,13 @@ impl Maker {
             if must_end(&self.state) {
                 continue;
             }
-            let maker = self.clone();
+            let scheduler = self.clone();
             let is_ordered = order.is_some();
             let lowers = order.as_ref().is_some_and(|order| order.lowers_protection);
             let members = cluster(&self.state.app);
-            let cycle =
-                move || maker.cycle(until, is_ordered, lowers).map_err(|error| error.to_string());
+            let cycle = move || {
+                scheduler.cycle(until, is_ordered, lowers).map_err(|error| error.to_string())
+            };
             let seen = tokio::task::spawn_blocking(cycle)
                 .await
                 .unwrap_or_else(|error| Err(error.to_string()));
@@ -410,7 +415,7 @@ impl Maker {
             }
             is_recent
         };
-        let mut steps = Steps::new(&self.state, work_dir);
+        let mut pacer = Pacer::new(&self.state, work_dir);
         let keep = self.schedule.keep;
         as_member(&self.state.app, &self.current_timeline, |member| {
             BackupCycle {
@@ -423,7 +428,7 @@ impl Maker {
                 work_dir,
                 is_recent,
             }
-            .run(&mut |bytes| steps.after(bytes))
+            .run(&mut |bytes| pacer.after(bytes))
         })
     }
 
@@ -455,7 +460,7 @@ impl Maker {
 
 /// Throttles a backup, and aborts it if this member shuts down, is no longer on duty, or runs short
 /// of disk space.
-struct Steps<'a> {
+struct Pacer<'a> {
     state: &'a BackupState,
     throttle: BlockingThrottle,
     bytes: u64,
@@ -463,7 +468,7 @@ struct Steps<'a> {
     shares_disk: bool,
 }
 
-impl<'a> Steps<'a> {
+impl<'a> Pacer<'a> {
     fn new(state: &'a BackupState, work_dir: &Path) -> Self {
         let app = &state.app;
         let shares_disk = shares_disk(app, work_dir);

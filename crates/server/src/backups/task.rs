@@ -23,7 +23,7 @@ const TICK_MAX: Duration = Duration::from_millis(400);
 const CONFIRM_MAX: Duration = Duration::from_secs(1);
 /// While nothing changes, the leader saves a time index entry at this interval, which proves that
 /// no change is missing.
-const QUIET: Duration = Duration::from_secs(60);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long compactions wait for changes that cannot be saved.
 const PIN_MAX: Duration = Duration::from_secs(60);
 /// The time that the next member on duty is given to start saving changes.
@@ -264,7 +264,7 @@ where
                 self.late = None;
                 let time = i64::try_from(now.seconds()).unwrap_or(i64::MAX);
                 self.state.change_metrics().saved_time.set(time);
-                Ok((shipper, QUIET))
+                Ok((shipper, IDLE_INTERVAL))
             }
             Err(error) if matches!(error, BackupError::Gap { .. }) || must_end(&self.state) => {
                 Err(error)

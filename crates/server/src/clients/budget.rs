@@ -201,9 +201,9 @@ pub(crate) struct ConnectionBudget {
     /// Whether a call on this connection has identified a user.
     pub(crate) has_login: AtomicBool,
     /// Whether the client has sent or read a part of a message since the last tick.
-    pub(super) has_moved: AtomicBool,
+    pub(super) has_progressed: AtomicBool,
     /// How many times the client has sent or read a part of a message.
-    moves: AtomicU64,
+    progress_count: AtomicU64,
     pub(super) silent_ticks: AtomicU64,
     /// Notifying this closes the connection. It is `None` for a budget that belongs to no
     /// connection.
@@ -249,8 +249,8 @@ impl ConnectionBudget {
 
     /// Records that the client has sent or read a part of a message.
     pub(crate) fn note_progress(&self) {
-        self.has_moved.store(true, Relaxed);
-        self.moves.fetch_add(1, Relaxed);
+        self.has_progressed.store(true, Relaxed);
+        self.progress_count.fetch_add(1, Relaxed);
     }
 
     /// Whether the connection holds more than the [`SMALL`] amount that every connection is
@@ -331,10 +331,11 @@ impl ConnectionBudget {
         let in_time = async move {
             let mut room = std::pin::pin!(room);
             loop {
-                let moves = this.moves.load(Relaxed);
+                let progress_count = this.progress_count.load(Relaxed);
                 match tokio::time::timeout(WAIT_MAX, &mut room).await {
                     Ok(reservation) => return Ok(reservation),
-                    Err(_) if is_patient && this.moves.load(Relaxed) != moves => {}
+                    Err(_) if is_patient && this.progress_count.load(Relaxed) != progress_count => {
+                    }
                     Err(_) => return Err(this.refuse()),
                 }
             }

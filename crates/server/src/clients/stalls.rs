@@ -107,8 +107,8 @@ impl Stalls {
         });
         let mut silent = budget.large_connections();
         silent.retain(|connection_budget| {
-            let has_moved = connection_budget.has_moved.swap(false, Relaxed);
-            let is_silent = !has_moved && connection_budget.in_transit.load(Relaxed) >= LARGE;
+            let has_progressed = connection_budget.has_progressed.swap(false, Relaxed);
+            let is_silent = !has_progressed && connection_budget.in_transit.load(Relaxed) >= LARGE;
             let ticks =
                 if is_silent { connection_budget.silent_ticks.load(Relaxed) + 1 } else { 0 };
             connection_budget.silent_ticks.store(ticks, Relaxed);
@@ -118,7 +118,7 @@ impl Stalls {
         // connections whose flag was reset above.
         blocked
             .iter()
-            .for_each(|connection_budget| connection_budget.has_moved.store(false, Relaxed));
+            .for_each(|connection_budget| connection_budget.has_progressed.store(false, Relaxed));
         if !budget.take_shortage() {
             return self.short_ticks.store(0, Relaxed);
         }
@@ -143,7 +143,7 @@ impl Stalls {
         flow.blocked_ticks = flow.blocked.as_ref().and(flow.blocked_ticks).map(|ticks| ticks + 1);
         // Progress on any stream of the connection counts, because a client that reads another
         // stream may read this stream later.
-        let is_silent = !call.connection_budget.has_moved.load(Relaxed);
+        let is_silent = !call.connection_budget.has_progressed.load(Relaxed);
         flow.silent_ticks = if is_silent { flow.silent_ticks + 1 } else { 0 };
         flow.pinned_ticks =
             if is_watch && !delays { 0 } else { flow.pinned_ticks + u32::from(delays) };

@@ -96,7 +96,7 @@ impl Throttle {
     }
 
     /// Ends a time slice that took `time`, by pausing or by yielding to other tasks.
-    pub(crate) async fn give_way(&self, time: Duration) {
+    pub(crate) async fn end_slice(&self, time: Duration) {
         match self.next_slice(time) {
             Some(end) => tokio::time::sleep_until(end.into()).await,
             None => tokio::task::yield_now().await,

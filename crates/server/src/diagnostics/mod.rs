@@ -57,7 +57,7 @@ pub(crate) enum Viewer {
     /// members and events, but no keys and no clients.
     Certified,
     /// An unauthenticated viewer, who sees only ids and numbers.
-    Stranger,
+    Unauthenticated,
 }
 
 impl Viewer {
@@ -66,7 +66,7 @@ impl Viewer {
         match self {
             Self::Root | Self::Certified => false,
             Self::User(user) => user.user.is_empty(),
-            Self::Stranger => true,
+            Self::Unauthenticated => true,
         }
     }
 }
@@ -138,7 +138,7 @@ impl Reporter {
     pub(crate) fn early_viewer(&self, is_over_tls: bool) -> Viewer {
         match is_over_tls && needs_certificate(&self.config) {
             true => Viewer::Certified,
-            false => Viewer::Stranger,
+            false => Viewer::Unauthenticated,
         }
     }
 
@@ -251,7 +251,7 @@ impl Reporter {
                 Viewer::User(user) => fill(&reader.usage(), earlier, |key, end| {
                     reader.check_range(user, key, end).is_ok()
                 }),
-                Viewer::Certified | Viewer::Stranger => Default::default(),
+                Viewer::Certified | Viewer::Unauthenticated => Default::default(),
             },
             leases: reader.leases().len(),
             alarms: alarms

@@ -121,7 +121,7 @@ impl Replies {
             if let Some(Text { json, is_last, .. }) = text {
                 let is_first = !std::mem::replace(&mut self.is_inside_value, !is_last);
                 if !is_last {
-                    self.activity.throttle.give_way(busy).await;
+                    self.activity.throttle.end_slice(busy).await;
                 }
                 let json = if self.has_lines {
                     json::line_part(is_first.then_some("result"), &json, is_last)

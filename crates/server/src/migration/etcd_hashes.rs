@@ -24,7 +24,7 @@ const PAUSE_PART: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 /// etcd applies no writes while it hashes. After a hash, an etcd member therefore gets a cooldown
 /// of one second for each `COOLDOWN_BYTES` of data, up to [`PAUSE_MAX`].
-const REST_BYTES: i64 = 1 << 20;
+const COOLDOWN_BYTES: i64 = 1 << 20;
 /// The time between two checks of which etcd members are connected. It is shorter than a restart of
 /// etcd, so that a restart during a cooldown is noticed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -60,16 +60,16 @@ pub(crate) struct Results {
     pub(crate) doubts: BTreeMap<u64, Doubt>,
     /// The end of the cooldown of each etcd member that has replied in a conclusive comparison and
     /// has stayed connected since.
-    rests: BTreeMap<u64, Instant>,
+    cooldowns: BTreeMap<u64, Instant>,
 }
 
 impl Results {
     /// Whether at least one etcd member is connected, and all connected etcd members are in their
     /// cooldown.
-    fn all_rest(&self, app: &App, members: &[u64]) -> bool {
-        let rests = |id| self.rests.get(id).is_some_and(|end| Instant::now() < *end);
+    fn are_all_in_cooldown(&self, app: &App, members: &[u64]) -> bool {
+        let is_in_cooldown = |id| self.cooldowns.get(id).is_some_and(|end| Instant::now() < *end);
         let mut etcds = members.iter().filter(|id| app.node.runs_etcd(**id)).peekable();
-        etcds.peek().is_some() && etcds.all(rests)
+        etcds.peek().is_some() && etcds.all(is_in_cooldown)
     }
 
     /// Divides `members` into three groups: the members that are always asked for a hash, then the
@@ -85,7 +85,7 @@ impl Results {
         let is_asker = !members.iter().any(|id| *id < status.member_id && is_running_kelson(*id));
         let mut rounds: [Vec<u64>; 3] = Default::default();
         for id in members {
-            let is_due = !self.rests.contains_key(id) || is_asker && status.leader != Some(*id);
+            let is_due = !self.cooldowns.contains_key(id) || is_asker && status.leader != Some(*id);
             let round = match node.runs_etcd(*id) {
                 _ if self.doubts.contains_key(id) => 0,
                 true if is_due => 0,
@@ -99,12 +99,12 @@ impl Results {
 
     /// Starts the cooldown of each etcd member that has replied in this comparison or an earlier
     /// one.
-    fn begin_rests(&mut self, app: &App, tally: &Tally<u32>) {
-        let seconds = (app.reader.sizes().in_use / REST_BYTES).unsigned_abs();
+    fn start_cooldowns(&mut self, app: &App, tally: &Tally<u32>) {
+        let seconds = (app.reader.sizes().in_use / COOLDOWN_BYTES).unsigned_abs();
         let end = Instant::now() + Duration::from_secs(seconds).min(PAUSE_MAX);
         let etcds = tally.groups().flatten().filter(|id| app.node.runs_etcd(**id));
-        self.rests.values_mut().for_each(|rest| *rest = end);
-        self.rests.extend(etcds.map(|id| (*id, end)));
+        self.cooldowns.values_mut().for_each(|cooldown| *cooldown = end);
+        self.cooldowns.extend(etcds.map(|id| (*id, end)));
     }
 
     fn count(&mut self, tally: &Tally<u32>) {
@@ -134,7 +134,7 @@ pub(crate) async fn until_different(migration: Arc<Migration>) -> DiffersFromEtc
             ticker.tick_or_idle(!app.node.is_mixed()).await;
             // Drop the cooldown of a disconnected etcd member, because it may restart with
             // different files.
-            results.lock().rests.retain(|id, _| app.node.runs_etcd(*id));
+            results.lock().cooldowns.retain(|id, _| app.node.runs_etcd(*id));
         }
         let begun = Instant::now();
         if let Err(difference) = compare(&migration).await {
@@ -166,7 +166,7 @@ pub(crate) async fn compare(migration: &Migration) -> Result<(), DiffersFromEtcd
     {
         return Ok(());
     }
-    if !is_new && results.lock().all_rest(app, &members) {
+    if !is_new && results.lock().are_all_in_cooldown(app, &members) {
         return Ok(());
     }
     let Some(mut poll) = Poll::begin(app).await else { return Ok(()) };
@@ -196,7 +196,7 @@ pub(crate) async fn compare(migration: &Migration) -> Result<(), DiffersFromEtcd
         }
     }
     if is_settled(tally) {
-        results.lock().begin_rests(app, tally);
+        results.lock().start_cooldowns(app, tally);
     }
     let answers = tally.groups().flatten().count() - 1;
     let doubts = {

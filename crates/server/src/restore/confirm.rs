@@ -22,7 +22,7 @@ use crate::peers::revisions::has_same_revision;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// After this time without a majority, the log and `kelson doctor` report the wait.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REPORT_AFTER: Duration = Duration::from_secs(10);
 
 /// So many voters have different data that no majority can agree with this member.
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +56,7 @@ pub(super) async fn confirm(app: &App, state: &RestoreState) -> Result<(), Other
             let names = against.into_iter().map(|id| member_name(&app.reader, *id));
             return Err(OtherRevision(Vec::from_iter(names).join(", ")));
         }
-        if begun.elapsed() > PATIENCE && !state.lacks_confirmation.swap(true, Relaxed) {
+        if begun.elapsed() > REPORT_AFTER && !state.lacks_confirmation.swap(true, Relaxed) {
             let fix = RESTORE_AGAIN;
             tracing::warn!(
                 fix,

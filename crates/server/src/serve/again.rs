@@ -53,7 +53,7 @@ pub fn failure_code(needs_operator: bool) -> u8 {
     if needs_operator && std::env::var_os("NOTIFY_SOCKET").is_some() { NEEDS_OPERATOR } else { 1 }
 }
 
-pub(super) fn start_again(reason: Reason, text: &str) -> ! {
+pub(super) fn restart_process(reason: Reason, text: &str) -> ! {
     tracing::info!("{text}");
     let name = std::fs::read("/proc/self/comm").unwrap_or_default();
     let mut note = OsString::from(format!("{} {reason:?} ", std::process::id()));

@@ -181,14 +181,14 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
         ending = node.ended() => match ending {
             Ending::Removed => Ok(ExitReason::Removed),
             Ending::Outdated => Err(node.outdated_error().into()),
-            Ending::Restart => again::start_again(Reason::Other, "this member takes part in its cluster; starting again with the data of etcd"),
+            Ending::Restart => again::restart_process(Reason::Other, "this member takes part in its cluster; starting again with the data of etcd"),
         },
     };
     log_exit_reason(&config.name, &served);
     server.stop(Some(member)).await;
     if config.auto_heal && matches!(&served, Err(ServeError::Start(error)) if error.is_data_loss())
     {
-        again::start_again(
+        again::restart_process(
             Reason::Other,
             "this member has lost data; starting again to have it replaced",
         );

@@ -9,7 +9,7 @@ use std::time::Duration;
 use kelson_raft::Node;
 use kelson_storage::{Addresses, DataDir, repair};
 
-use super::again::{self, Reason, start_again};
+use super::again::{self, Reason, restart_process};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -43,7 +43,7 @@ pub(super) fn restart_at_damage(data_dir: &Path) -> SetAside {
             std::process::exit(again::failure_code(true).into());
         }
         if MAY_RESTART.load(Ordering::Relaxed) {
-            start_again(Reason::Damage, "the state is damaged; starting again to repair it");
+            restart_process(Reason::Damage, "the state is damaged; starting again to repair it");
         }
     });
     SetAside::count(data_dir)

@@ -204,7 +204,7 @@ impl Server {
                     let is_watch = request.uri().path() == "/etcdserverpb.Watch/Watch";
                     let requires_leader =
                         request.headers().get("hasleader").is_some_and(|value| value == "true");
-                    return send_on(is_watch, requires_leader).await.into_http();
+                    return failover_error(is_watch, requires_leader).await.into_http();
                 }
                 let ready = grpc.wait_for(Option::is_some).await;
                 let service = ready.ok().and_then(|service| service.clone());
@@ -442,7 +442,7 @@ impl Server {
 /// Returns the error that makes a client try another member while this member waits for a majority.
 /// A client ends a watch permanently on `NoLeader`, so a watch gets that error only if it requires
 /// a leader, and only after a delay.
-async fn send_on(is_watch: bool, requires_leader: bool) -> Status {
+async fn failover_error(is_watch: bool, requires_leader: bool) -> Status {
     if is_watch && !requires_leader {
         return Status::unavailable("this member waits for the other members");
     }

@@ -240,7 +240,7 @@ async fn measured(
         };
         let (measured, time) = on_thread(blocking, call, slice).await?;
         listing = noted(call, (measured, time))?;
-        throttle.give_way(time).await;
+        throttle.end_slice(time).await;
     }
     Ok(listing)
 }

@@ -27,7 +27,7 @@ const REWRITE_CHECKS: u32 = 720;
 /// After a rewrite, the next attempt waits this many times as long as the rewrite took, even if the
 /// conditions improve. Compactions wait for a rewrite, and a script may request many small
 /// compactions.
-const REST: u32 = 3;
+const COOLDOWN_FACTOR: u32 = 3;
 /// A rewrite that failed for lack of disk space is retried once this much more space is free. Unit:
 /// bytes.
 const MORE_ROOM: u64 = 1 << 20;
@@ -49,20 +49,21 @@ pub(crate) async fn run(app: App, state: Arc<SpaceState>) {
                  Delete keys and compact, or raise --quota-backend-bytes"
             );
         }
-        let chance = Chance::of(&app.reader);
+        let conditions = Conditions::of(&app.reader);
         let is_pressed = app.node.disk_room() < super::disk::ROOM_AGAIN
             || app.reader.keys_fill() >= NEARLY_FULL
                 && StoreMaintenance::of(&app.reader).has_sparse_leaves();
-        let relieves = is_pressed && space.should_relieve(sizes.in_use, has_alarm(&app), chance);
-        if space.should_rewrite(sizes.total, sizes.in_use, is_raised, chance) || relieves {
+        let relieves =
+            is_pressed && space.should_relieve(sizes.in_use, has_alarm(&app), conditions);
+        if space.should_rewrite(sizes.total, sizes.in_use, is_raised, conditions) || relieves {
             wait_for_others(&app, &state).await;
             let maintenance = StoreMaintenance::of(&app.reader);
             let start = Instant::now();
             let rewritten = tokio::task::spawn_blocking(move || maintenance.defragment()).await;
             state.is_defragmenting.store(false, Ordering::SeqCst);
-            space.rest_after(start.elapsed());
+            space.start_cooldown(start.elapsed());
             let had_no_room = matches!(rewritten, Ok(Err(DefragmentError::NoRoom { .. })));
-            space.too_little = had_no_room.then(|| Chance::of(&app.reader).free_bytes);
+            space.too_little = had_no_room.then(|| Conditions::of(&app.reader).free_bytes);
             match rewritten {
                 Ok(Ok(true)) => {
                     let after = app.reader.sizes().total;
@@ -104,7 +105,7 @@ async fn wait_for_others(app: &App, state: &SpaceState) {
 /// The conditions that determine whether a rewrite would free space now. Deleted data is removed
 /// from the files later than from the count of bytes in use, and much later while a backup runs.
 #[derive(Clone, Copy)]
-struct Chance {
+struct Conditions {
     /// Whether compacted rows are still on disk.
     is_removing: bool,
     finished_compaction: i64,
@@ -113,7 +114,7 @@ struct Chance {
     usable_bytes: u64,
 }
 
-impl Chance {
+impl Conditions {
     fn of(reader: &Reader) -> Self {
         let finished_compaction = StoreMaintenance::of(reader).finished_compaction();
         let is_removing = finished_compaction < reader.compacted();
@@ -143,7 +144,7 @@ struct Space {
     /// largest amount of data from that rewrite on.
     relieved: (i64, i64),
     /// The number of checks until improved conditions may trigger another rewrite.
-    rest: u32,
+    cooldown: u32,
     /// The revision of the last finished compaction, as of the previous check.
     finished_compaction: i64,
 }
@@ -158,7 +159,7 @@ impl Space {
             tried: None,
             too_little: None,
             relieved: (-1, 0),
-            rest: 0,
+            cooldown: 0,
             finished_compaction: -1,
         }
     }
@@ -175,58 +176,67 @@ impl Space {
     }
 
     /// Whether rewriting the files may help: data was deleted, and the files are large.
-    fn should_rewrite(&mut self, total: i64, in_use: i64, is_raised: bool, chance: Chance) -> bool {
+    fn should_rewrite(
+        &mut self,
+        total: i64,
+        in_use: i64,
+        is_raised: bool,
+        conditions: Conditions,
+    ) -> bool {
         self.most_in_use = self.most_in_use.max(in_use);
         self.rewrite_pause = self.rewrite_pause.saturating_sub(1);
-        self.rest = self.rest.saturating_sub(1);
+        self.cooldown = self.cooldown.saturating_sub(1);
         // On a busy member, the next compaction may always come before the last one has finished.
-        let before = std::mem::replace(&mut self.finished_compaction, chance.finished_compaction);
-        let have_rows_left = !chance.is_removing || chance.finished_compaction != before;
+        let before =
+            std::mem::replace(&mut self.finished_compaction, conditions.finished_compaction);
+        let have_rows_left = !conditions.is_removing || conditions.finished_compaction != before;
         // A copy that fills the disk would cause writes to be refused. That is acceptable only
         // during an alarm, which refuses writes anyway.
-        let copy = if chance.is_removing { total } else { total.min(in_use) };
-        let is_harmless = copy.unsigned_abs() <= chance.usable_bytes;
+        let copy = if conditions.is_removing { total } else { total.min(in_use) };
+        let is_harmless = copy.unsigned_abs() <= conditions.usable_bytes;
         let is_due = self.rewrite_pause == 0 && have_rows_left && is_harmless;
         let has_freed =
             self.most_in_use - in_use >= self.quota / 100 * FREED && (is_raised || is_due);
         // The files never need more space than the data, because they are compressed.
         let is_wasteful = in_use < total / 3 * 2 && is_due;
         self.tried = self.tried.filter(|_| is_raised);
-        let has_got_room =
-            self.too_little.is_some_and(|free| chance.free_bytes.saturating_sub(free) >= MORE_ROOM);
-        let is_better = |tried| has_got_room || chance.finished_compaction != tried;
+        let has_got_room = self
+            .too_little
+            .is_some_and(|free| conditions.free_bytes.saturating_sub(free) >= MORE_ROOM);
+        let is_better = |tried| has_got_room || conditions.finished_compaction != tried;
         let may_end_alarm = is_raised
             && self.reaches(total, ROOM_AGAIN)
-            && self.tried.is_none_or(|tried| self.rest == 0 && is_better(tried));
+            && self.tried.is_none_or(|tried| self.cooldown == 0 && is_better(tried));
         if !self.reaches(total, NEARLY_FULL) || !(has_freed || is_wasteful || may_end_alarm) {
             return false;
         }
         self.most_in_use = in_use;
         self.rewrite_pause = REWRITE_CHECKS;
-        self.tried = is_raised.then_some(chance.finished_compaction);
+        self.tried = is_raised.then_some(conditions.finished_compaction);
         true
     }
 
     /// Whether rewriting the files may relieve a full disk or memory, whatever the quota is. sled
     /// gives back neither the space nor the leaves of removed rows by itself.
-    fn should_relieve(&mut self, in_use: i64, has_alarm: bool, chance: Chance) -> bool {
+    fn should_relieve(&mut self, in_use: i64, has_alarm: bool, conditions: Conditions) -> bool {
         let (compaction, most_in_use) = &mut self.relieved;
         *most_in_use = in_use.max(*most_in_use);
-        let has_got_room =
-            self.too_little.is_some_and(|free| chance.free_bytes.saturating_sub(free) >= MORE_ROOM);
-        let is_new = chance.finished_compaction != *compaction || has_got_room;
+        let has_got_room = self
+            .too_little
+            .is_some_and(|free| conditions.free_bytes.saturating_sub(free) >= MORE_ROOM);
+        let is_new = conditions.finished_compaction != *compaction || has_got_room;
         let has_freed = *most_in_use - in_use >= *most_in_use / 100 * FREED;
         let is_due = has_alarm || has_freed || self.rewrite_pause == 0;
-        if chance.is_removing || self.rest > 0 || !is_new || !is_due {
+        if conditions.is_removing || self.cooldown > 0 || !is_new || !is_due {
             return false;
         }
-        self.relieved = (chance.finished_compaction, in_use);
+        self.relieved = (conditions.finished_compaction, in_use);
         self.rewrite_pause = REWRITE_CHECKS;
         true
     }
 
-    fn rest_after(&mut self, rewrite: Duration) {
-        self.rest = (rewrite * REST).div_duration_f64(CHECK_INTERVAL) as u32;
+    fn start_cooldown(&mut self, rewrite: Duration) {
+        self.cooldown = (rewrite * COOLDOWN_FACTOR).div_duration_f64(CHECK_INTERVAL) as u32;
     }
 }
 
@@ -234,8 +244,12 @@ impl Space {
 mod tests {
     use super::*;
 
-    const GOOD: Chance =
-        Chance { is_removing: false, finished_compaction: 5, free_bytes: 2000, usable_bytes: 900 };
+    const GOOD: Conditions = Conditions {
+        is_removing: false,
+        finished_compaction: 5,
+        free_bytes: 2000,
+        usable_bytes: 900,
+    };
 
     #[test]
     fn a_warning_comes_once_for_each_time_of_need() {
@@ -274,8 +288,9 @@ mod tests {
             (900, 6, 0, true, true),
             (899, 7, 0, false, true),
         ] {
-            let chance = Chance { finished_compaction, free_bytes, usable_bytes: 0, ..GOOD };
-            let found = space.should_rewrite(total, 900, true, chance);
+            let conditions =
+                Conditions { finished_compaction, free_bytes, usable_bytes: 0, ..GOOD };
+            let found = space.should_rewrite(total, 900, true, conditions);
             assert_eq!(found, rewrites, "{total} {finished_compaction} {free_bytes}");
             if found {
                 space.too_little = (!has_room).then_some(free_bytes);
@@ -288,8 +303,8 @@ mod tests {
         for (usable_bytes, is_raised, rewrites) in
             [(499, false, false), (500, false, true), (499, true, true)]
         {
-            let chance = Chance { usable_bytes, ..GOOD };
-            assert_eq!(Space::new(1000).should_rewrite(900, 500, is_raised, chance), rewrites);
+            let conditions = Conditions { usable_bytes, ..GOOD };
+            assert_eq!(Space::new(1000).should_rewrite(900, 500, is_raised, conditions), rewrites);
         }
     }
 
@@ -297,16 +312,17 @@ mod tests {
     fn a_better_chance_waits_after_a_long_rewrite() {
         let mut space = Space::new(1000);
         assert!(space.should_rewrite(900, 900, true, GOOD));
-        space.rest_after(CHECK_INTERVAL);
-        let better = Chance { finished_compaction: 6, ..GOOD };
-        let rewrites = [better; 4].map(|chance| space.should_rewrite(900, 900, true, chance));
+        space.start_cooldown(CHECK_INTERVAL);
+        let better = Conditions { finished_compaction: 6, ..GOOD };
+        let rewrites =
+            [better; 4].map(|conditions| space.should_rewrite(900, 900, true, conditions));
         assert_eq!(rewrites, [false, false, true, false]);
     }
 
     #[test]
     fn the_rewrite_of_the_hour_waits_until_rows_have_left() {
-        let removing = Chance { is_removing: true, ..GOOD };
-        for later in [GOOD, Chance { finished_compaction: 6, ..removing }] {
+        let removing = Conditions { is_removing: true, ..GOOD };
+        for later in [GOOD, Conditions { finished_compaction: 6, ..removing }] {
             let mut space = Space::new(1000);
             assert!(!space.should_rewrite(900, 900, false, GOOD));
             assert!(!space.should_rewrite(900, 500, false, removing));

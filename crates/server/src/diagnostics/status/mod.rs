@@ -148,13 +148,15 @@ impl StatusPage {
             return (reporter.early_viewer(self.has_certificate(request)), String::new());
         }
         if !self.may_log_in(request) || !reporter.app.reader.is_auth_enabled() {
-            return (Viewer::Stranger, String::new());
+            return (Viewer::Unauthenticated, String::new());
         }
         let name = request.extensions().get::<ClientCommonName>().map(|name| &*name.0);
         let credentials =
             Credentials::read(|name| request.headers().get(name).map(HeaderValue::as_bytes), name);
         let caller = Caller::new(Arc::new(reporter.app.clone()), credentials, Arc::default());
-        let Ok(user) = caller.auth_info().await else { return (Viewer::Stranger, String::new()) };
+        let Ok(user) = caller.auth_info().await else {
+            return (Viewer::Unauthenticated, String::new());
+        };
         let name = shortened(user.user.as_bytes());
         (reporter.viewer(user), name)
     }
