@@ -20,7 +20,7 @@ struct Record {
     unwritten: Vec<Event>,
 }
 
-/// A process has one record, as it has one log.
+/// The event log is global to the process, as the log output is.
 static RECORD: Mutex<Record> = Mutex::new(Record { all: Vec::new(), unwritten: Vec::new() });
 static ADDED: Notify = Notify::const_new();
 
@@ -77,8 +77,8 @@ pub(crate) fn begin(member_dir: &Path, name: &str, id: u64) -> EventFile {
         emit_warning(CRASH, None, words, &format!("{start}, after it was killed or has crashed"));
     }
     let Record { all, unwritten } = &mut *RECORD.lock();
-    // A takeover, or the election of a single voter, is emitted before the start event although it
-    // is a part of the start. Move the start event to the front.
+    // The takeover of etcd's data, or the election of a single voter, is emitted before the start
+    // event although it is a part of the start. Move the start event to the front.
     if let Some(at) = unwritten.iter().position(|it| it.is_start()) {
         unwritten[at].unix_ms = unwritten[0].unix_ms;
         unwritten[..=at].rotate_right(1);

@@ -26,7 +26,8 @@ pub(crate) struct App {
     pub node: Node,
     /// Read access to this member's store.
     pub reader: Reader,
-    /// The rollback window, if the member has one.
+    /// The rollback window, if the member has one: the period after a migration during which the
+    /// member can return to etcd.
     pub rollback: RollbackState,
     /// Identifies the users behind requests.
     pub authenticator: Arc<Authenticator>,
@@ -43,7 +44,7 @@ pub(crate) struct App {
 }
 
 impl App {
-    /// The paths of the damaged states that this member has set aside.
+    /// The paths of the damaged copies of the store that this member has moved aside.
     pub(crate) fn damaged_states(&self) -> Vec<String> {
         let Some(dir) = self.node.data_dir() else { return Vec::new() };
         let paths = repair::damaged_states(dir.member_dir()).unwrap_or_default();

@@ -113,7 +113,8 @@ impl Authenticator {
         let look_up = || StoreMaintenance::of(&self.reader).use_token(token, self.now());
         let mut user = look_up();
         // Another member may have issued the token a moment ago. After a read barrier this member
-        // has applied every login that was answered before, whatever index the token claims.
+        // has applied every login that was answered before this call, whatever index the token
+        // claims.
         if user.is_none() && index > applied {
             self.node.read_barrier().await?;
             user = look_up();

@@ -18,7 +18,8 @@ use tonic::{Request, Response, Status};
 /// Timeout of a token lookup on another member.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The clock by which tokens expire. Unit: milliseconds.
+/// Returns the current time for token expiry. Unit: milliseconds since the authenticator was
+/// created.
 type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// Answers the token lookups of other members.

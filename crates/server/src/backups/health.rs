@@ -12,10 +12,10 @@ use crate::peers::probes::Probes;
 
 const HEADER: &str = "kelson-backups";
 const NEWEST_HEADER: &str = "kelson-newest-backup";
-/// How long a job must have failed before another member takes over.
+/// How long a backup job must keep failing before another member takes over the backups.
 const TAKEOVER_AFTER: Duration = Duration::from_secs(15);
-/// A failure is forgotten after this time without an attempt, so that the member can take the duty
-/// and try again. This is longer than the pause between retries.
+/// A failure is forgotten after this time without an attempt, so that the member can become
+/// responsible for the backups and try again. This is longer than the pause between retries.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(660);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,12 +59,12 @@ pub(super) struct BackupHealth {
     failures: Mutex<BTreeMap<&'static str, (Instant, Instant)>>,
     reads_repository: Mutex<bool>,
     lacks_schedule: Mutex<bool>,
-    /// The name of the newest verified backup, while this member is on duty.
+    /// The name of the newest verified backup, while this member is responsible for the backups.
     newest: Mutex<Option<String>>,
     /// The name of the newest verified backup, as another member last reported it.
     reported_newest: Mutex<Option<String>>,
-    /// The reason why the newest backup of the member on duty cannot be found in this member's
-    /// repository.
+    /// The reason why this member's repository lacks the newest backup that another member has
+    /// made.
     unshared: Mutex<Option<String>>,
     /// The retention policy that this member applied last, if that policy keeps more backups than
     /// the member's own flags would.
@@ -102,7 +102,8 @@ impl BackupHealth {
         }
     }
 
-    /// Takes the name of the newest backup that another member has reported since the last call.
+    /// Takes the name of the newest backup, if another member has reported one since the previous
+    /// call of this method.
     pub(super) fn take_reported_newest(&self) -> Option<String> {
         self.reported_newest.lock().take()
     }

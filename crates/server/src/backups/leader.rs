@@ -26,11 +26,13 @@ use crate::events::emit;
 /// The pause after the first failure. The pause doubles with each further failure.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 
-/// How often a standby member checks the repository. This is longer than the retry pauses of the
-/// member on duty, so that member usually keeps the duty after an outage of the repository.
+/// How often a member checks whether it could take over the failing backups of another member. This
+/// is longer than the other member's retry pauses, so that member usually remains responsible for
+/// the backups after an outage of the repository.
 const STAND_BY_RETRY: Duration = Duration::from_secs(120);
 
-/// How often a member checks whether its duty or its cluster has changed.
+/// How often a member checks for a change in the membership, or in its responsibility for the
+/// backups.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the backup ability of each reachable voter that runs Kelson, by member id.
@@ -96,7 +98,8 @@ pub(super) async fn until_on_duty(state: &BackupState) -> bool {
     !*app.stopping.borrow()
 }
 
-/// Whether backup work must end, because this member is shutting down or is not on duty.
+/// Whether backup work must end, because this member is shutting down or is not responsible for the
+/// backups.
 pub(super) fn must_end(state: &BackupState) -> bool {
     *state.app.stopping.borrow() || !is_on_duty(state)
 }

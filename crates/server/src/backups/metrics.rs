@@ -5,8 +5,8 @@ use prometheus::{IntCounter, IntGauge};
 
 use crate::metrics::MetricFactory;
 
-/// The metrics of the cluster's backups. Only the member on duty inspects the backups and updates
-/// these metrics.
+/// The metrics of the cluster's backups. Only the member that makes the backups inspects them and
+/// updates these metrics.
 pub(super) struct BackupMetrics {
     /// `kelson_backup_interval_seconds`: the time between two scheduled backups.
     pub(super) interval: IntGauge,
@@ -16,7 +16,8 @@ pub(super) struct BackupMetrics {
     pub(super) verified_revision: IntGauge,
     /// `kelson_backup_failures_total`: failed attempts.
     pub(super) failures: IntCounter,
-    /// `kelson_backup_gaps`: the number of intervals between the backups whose changes are missing.
+    /// `kelson_backup_gaps`: the number of gaps, which are intervals between backups with changes
+    /// missing from the repository.
     pub(super) gaps: IntGauge,
 }
 

@@ -69,7 +69,7 @@ impl BackupState {
         })
     }
 
-    /// Adds this feature's headers to a probe reply.
+    /// Adds the headers that describe this member's backups to a probe reply.
     pub(crate) fn write_headers(&self, headers: &mut MetadataMap) {
         self.health.write_headers(headers);
     }

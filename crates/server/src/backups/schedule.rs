@@ -29,9 +29,10 @@ use super::task::{self, Saved};
 
 /// By how much the clocks of the members may differ without a warning.
 const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
-/// How long a member that is shutting down waits for its changes to be saved.
+/// How long a member that is shutting down waits for the latest changes to be saved to the backup
+/// repository.
 const STOP_WAIT: Duration = Duration::from_secs(3);
-/// How long a restored member waits for the highest revision in the repository.
+/// How long a restored member waits for the backup repository to report its highest revision.
 const CATALOG_WAIT: Duration = Duration::from_secs(10);
 /// The number of bytes that a backup processes between two calls of the throttle.
 const STEP: u64 = 256 << 10;
@@ -42,11 +43,11 @@ const DIR_CHECK: Duration = Duration::from_secs(30);
 /// How often the leader checks a repository in a bucket for missing files. Requests to a bucket
 /// cost money.
 const BUCKET_CHECK: Duration = Duration::from_secs(300);
-/// For retention, the time between two consecutive backups counts as at most this long, or as two
-/// intervals if that is longer.
+/// When retention computes the age of backups, the time between two consecutive backups is capped
+/// at this duration, or at two backup intervals if that is longer.
 const AGE_STEP: Duration = Duration::from_secs(3600);
-/// The size of the in-memory journal of lease and user changes that a leader may have to save. It
-/// holds about 100,000 changes. Unit: bytes.
+/// The size of the in-memory journal of lease and user changes, which a leader may have to save to
+/// the backup repository. The journal holds about 100,000 changes. Unit: bytes.
 const JOURNAL_BYTES: usize = 16 << 20;
 
 /// Where backups go, and how often.
@@ -61,8 +62,8 @@ pub(crate) struct Schedule {
     data_dir: PathBuf,
     interval: Interval,
     keep: Keep,
-    /// The maximum time until a change is saved. If it is zero, changes are not saved between
-    /// backups.
+    /// The maximum delay between a change to the store and its saving to the backup repository.
+    /// Zero means that changes are not saved between backups.
     lag: Duration,
 }
 
@@ -134,11 +135,11 @@ struct ImmediateBackup {
 
 /// The tasks that make the backups.
 pub(crate) struct BackupTasks {
-    /// Makes each backup that is due while this member is on duty.
+    /// Makes each backup that is due while this member is responsible for the backups.
     pub(crate) schedule: BoxFuture<'static, ()>,
     /// Checks whether this member can take over while the backups of another one fail.
     pub(crate) stand_by: BoxFuture<'static, ()>,
-    /// Checks that this member has the same repository as the member on duty.
+    /// Checks that this member uses the same repository as the member that makes the backups.
     pub(crate) sharing: BoxFuture<'static, ()>,
     /// `None` if `--backup-lag` is 0.
     pub(crate) changes: Option<ChangeTasks>,
@@ -291,7 +292,8 @@ impl Backups {
     }
 }
 
-/// The task that makes each scheduled or requested backup while this member is on duty.
+/// The task that makes each scheduled or requested backup while this member is responsible for the
+/// backups.
 #[derive(Clone)]
 struct Scheduler {
     state: Arc<BackupState>,
@@ -315,8 +317,8 @@ impl Scheduler {
         let mut order = None::<ImmediateBackup>;
         let mut logged = BTreeSet::new();
         while until_on_duty(&self.state).await {
-            // Wait until the saving of changes has begun. A backup made earlier would not connect
-            // to the first saved change.
+            // Wait until the task that saves changes between backups has started saving. An earlier
+            // backup would leave a gap before the first saved change.
             let until = match saved.wait_for(|saved| *saved != Saved::Unknown).await.as_deref() {
                 Ok(Saved::Until(position)) => Some(*position),
                 _ => None,
@@ -335,7 +337,7 @@ impl Scheduler {
                 .await
                 .unwrap_or_else(|error| Err(error.to_string()));
             if seen.is_err() && must_end(&self.state) {
-                // The next member on duty continues the backups.
+                // Another member takes over the backups.
                 order = None;
                 continue;
             }
@@ -375,7 +377,8 @@ impl Scheduler {
                 Some(new) = orders.recv() => order = Some(new),
             }
             if !is_on_duty(&self.state) {
-                // A member that is off duty would not notice when the gaps disappear.
+                // A member that no longer makes the backups would not notice when the gaps
+                // disappear.
                 metrics.gaps.set(0);
             }
         }
@@ -392,7 +395,8 @@ impl Scheduler {
     }
 
     /// Returns the time until the next backup is due. A clock jump in either direction makes a
-    /// backup due, because the distance from `last` is then large.
+    /// backup due, because the distance from `last`, the time of the previous backup, is then
+    /// large.
     fn rest(&self, last: UtcTime) -> Duration {
         let now = UtcTime::now();
         self.schedule.interval.rest(last.distance(now), now.seconds())
@@ -458,8 +462,8 @@ impl Scheduler {
     }
 }
 
-/// Throttles a backup, and aborts it if this member shuts down, is no longer on duty, or runs short
-/// of disk space.
+/// Throttles a backup, and aborts it if this member shuts down, is no longer responsible for the
+/// backups, or runs short of disk space.
 struct Pacer<'a> {
     state: &'a BackupState,
     throttle: BlockingThrottle,

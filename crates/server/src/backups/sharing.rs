@@ -1,6 +1,6 @@
-//! Checks that this member's repository contains the newest backup of the member on duty. This
-//! detects members that each write to a separate directory, where every directory would look
-//! complete by itself.
+//! Checks that this member's repository contains the newest backup of the member on duty (the
+//! member that is responsible for the backups). This detects members that each write to a separate
+//! directory, where every directory would look complete by itself.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,7 +28,8 @@ where
         tokio::time::sleep(POLL_INTERVAL).await;
         let reported_newest = health.take_reported_newest();
         if is_on_duty(&state) {
-            // This member is on duty, so the other members check for its backups.
+            // This member makes the backups itself, so only the other members need to look for
+            // them.
             health.set_unshared(None);
             due = Instant::now();
             continue;

@@ -15,8 +15,8 @@ use super::leader::{
     Failures, as_member, caught_up, check_disk, is_on_duty, must_end, shares_disk, until_on_duty,
 };
 
-/// The longest pause between two checks of the store's position. The time index needs a check in
-/// every second.
+/// The longest pause between two checks of the store's position. The time index, which maps times
+/// to positions, needs a check in every second.
 const TICK_MAX: Duration = Duration::from_millis(400);
 /// The longest wait for a quorum to confirm a position. After a longer wait, the position would no
 /// longer match the recorded time.
@@ -24,22 +24,23 @@ const CONFIRM_MAX: Duration = Duration::from_secs(1);
 /// While nothing changes, the leader saves a time index entry at this interval, which proves that
 /// no change is missing.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// How long compactions wait for changes that cannot be saved.
+/// How long compactions are delayed while the changes that they would remove cannot be saved.
 const PIN_MAX: Duration = Duration::from_secs(60);
-/// The time that the next member on duty is given to start saving changes.
+/// How long this member waits for its successor to start saving changes to the backup repository.
 const HAND_OVER: Duration = Duration::from_secs(3);
 /// Longest pause after a failure.
 const RETRY_MAX: Duration = Duration::from_secs(20);
 
-/// The position up to which changes are saved. A backup must connect to that position.
+/// The position in the store's history up to which changes are saved to the backup repository. A
+/// new backup must leave no gap to the saved changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Saved {
-    /// This member is not on duty, or has not yet determined the position.
+    /// This member is not responsible for the backups, or has not yet determined the position.
     Unknown,
     /// Changes are not saved.
     Nothing,
-    /// Changes are saved up to this position. Receivers are woken only when saving restarts, and
-    /// not when the position advances.
+    /// Changes are saved up to this position. Receivers of this value are woken only when saving
+    /// restarts, and not when the position advances.
     Until(Position),
 }
 
@@ -120,8 +121,8 @@ impl<F> Task<F>
 where
     F: Fn() -> Result<Repository, BackupError> + Clone + Send + 'static,
 {
-    /// Saves changes until this member is no longer on duty, or until an error requires a restart.
-    /// `request` is completed after the first attempt.
+    /// Saves changes until this member is no longer responsible for the backups, or until an error
+    /// requires a restart. `request` is completed after the first attempt.
     async fn lead(&mut self, mut request: Option<oneshot::Sender<()>>) -> Result<(), BackupError> {
         self.note().await;
         let state = Arc::clone(&self.state);
@@ -170,13 +171,13 @@ where
         }
     }
 
-    /// Saves the changes that the next member on duty may be unable to save. A member that was just
+    /// Saves the changes that this member's successor may be unable to save. A member that was just
     /// migrated or has installed a snapshot has no record of earlier lease and user changes. If
     /// that member starts saving from its current state, the second save here covers the changes up
     /// to that state.
     async fn hand_over(&mut self, mut shipper: Shipper) -> Result<(), BackupError> {
-        // The next member on duty records the times from now on. A second that both members have
-        // indexed could not be restored.
+        // The successor writes the time index from now on. If both members indexed the same second,
+        // a restore to that second would be impossible.
         self.time_index = TimeIndex::default();
         let mut request = None;
         for is_last in [false, true] {
@@ -213,8 +214,8 @@ where
         true
     }
 
-    /// Makes one attempt to save the changes. Returns the shipper and the longest pause until the
-    /// next attempt.
+    /// Makes one attempt to save the changes. Returns the [`Shipper`] for reuse, and the longest
+    /// pause until the next attempt.
     async fn ship(
         &mut self,
         mut shipper: Shipper,

@@ -35,14 +35,14 @@ pub(crate) struct BlockingPool {
     connection: Option<Arc<ConnectionBudget>>,
 }
 
-/// The threads take work from this queue without the help of its caller, which may be parked by
-/// flow control.
+/// The threads take work from this queue themselves, because the task that queued the work may be
+/// blocked by flow control.
 struct Queue {
     waiting: FairQueue<Work>,
     /// The flow (connection and client) of the work on each busy thread.
     running: Vec<Flow>,
-    /// Work cannot be preempted, so a connection without running work may start a thread from the
-    /// reserve.
+    /// The limits on the number of threads. Work cannot be preempted, so some threads are held in
+    /// reserve for connections that have no running work.
     threads: Capacity,
 }
 

@@ -86,8 +86,8 @@ struct Sums {
     without_login: AtomicUsize,
 }
 
-/// While a response holds this token, the values that it shares with the store are not charged to
-/// the budget.
+/// A token that lets a response share values with the store without charging them to the budget. It
+/// holds the store's cumulative count of written bytes at the token's creation.
 pub(crate) type Sharing = Arc<u64>;
 
 /// The memory budget that all clients share.
@@ -99,11 +99,13 @@ pub(crate) struct Budget {
     /// Each call that waits for memory holds a clone of this handle, so the reference count gives
     /// the number of waiting calls.
     waiting: Arc<()>,
-    /// The connections that have been large since the last tick.
+    /// The connections that have held at least [`LARGE`] bytes since the previous tick.
     large: Mutex<Vec<Weak<ConnectionBudget>>>,
-    /// The bytes that had been written to the store when the oldest [`Sharing`] began.
+    /// The [`Sharing`] token, alive while any response shares values with the store. It holds the
+    /// store's cumulative count of written bytes from when that sharing began.
     sharing: Mutex<Weak<u64>>,
-    /// Whether a reservation has found the common part of the budget full since the last tick.
+    /// Whether a reservation has found the budget full, apart from its reserve, since the previous
+    /// tick.
     is_short: AtomicBool,
     pub(crate) needs_login: AtomicBool,
     /// The number of calls that were refused or aborted.
@@ -150,7 +152,8 @@ impl Budget {
 
     /// Allows a response to share values with the store, unless much data was written since the
     /// oldest sharing response began. All sharing responses together therefore retain at most the
-    /// store's contents at that time, plus half of `bytes`.
+    /// store's contents at that time, plus half of `bytes`. `written` is the store's cumulative
+    /// count of written bytes.
     pub(crate) fn share_values(&self, written: u64) -> Option<Sharing> {
         let mut oldest = self.sharing.lock();
         let sharing = oldest.upgrade().unwrap_or_else(|| Arc::new(written));
@@ -162,7 +165,7 @@ impl Budget {
         self.bytes / 4 * number
     }
 
-    /// Returns whether memory has been short since the last call, and resets the flag.
+    /// Returns whether memory has been short since the previous call, and resets the flag.
     pub(super) fn take_shortage(&self) -> bool {
         self.is_short.swap(false, Relaxed) || self.held() > self.parts(Use::Transfer.ceiling())
     }
@@ -188,7 +191,7 @@ pub(crate) struct ConnectionBudget {
     pub(crate) budget: Arc<Budget>,
     /// The client that the connection belongs to. It is known from the first call on.
     pub(super) client: OnceLock<Arc<Client>>,
-    /// The prefix that is reported if a call is limited before it has named a key.
+    /// The key prefix to report if a call is delayed or refused before it has named a key.
     last_prefix: Mutex<Vec<u8>>,
     /// The duration of the connection's last long read, as an estimate for its next one. Unit:
     /// microseconds.
@@ -200,7 +203,7 @@ pub(crate) struct ConnectionBudget {
     is_listed: AtomicBool,
     /// Whether a call on this connection has identified a user.
     pub(crate) has_login: AtomicBool,
-    /// Whether the client has sent or read a part of a message since the last tick.
+    /// Whether the client has sent or read a part of a message since the previous tick.
     pub(super) has_progressed: AtomicBool,
     /// How many times the client has sent or read a part of a message.
     progress_count: AtomicU64,
@@ -296,7 +299,7 @@ impl ConnectionBudget {
     }
 
     /// Like [`ConnectionBudget::wait_for`], but for a stream, whose client may read other streams
-    /// first. The wait continues as long as the connection makes progress.
+    /// first. The wait continues as long as the client sends or reads any data.
     ///
     /// # Errors
     /// The call is refused after [`WAIT_MAX`] without progress on the connection.

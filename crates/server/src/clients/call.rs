@@ -32,8 +32,8 @@ pub(crate) struct Call {
     /// Whether the connection encodes the response chunk by chunk, and so can consume
     /// [`Notes::listed`].
     pub(crate) takes_chunks: AtomicBool,
-    /// For each streamed range of the call, whether its remaining keys were read ahead. Such a
-    /// range no longer pins a revision.
+    /// For each range that is read while the response is sent, whether its remaining keys have been
+    /// loaded into memory early. Such a range no longer protects a revision from compaction.
     pub(crate) listings_read: Mutex<Vec<Arc<AtomicBool>>>,
     notes: Mutex<Notes>,
 }
@@ -63,8 +63,8 @@ pub(crate) struct Notes {
     pub(crate) headers: Option<Reservation>,
     pub(crate) request: Option<Reservation>,
     pub(crate) response: Option<Reservation>,
-    /// The bytes that the response shares with the store. They are not included in the `response`
-    /// reservation.
+    /// The token that lets the response share values with the store, and the size of those values
+    /// in bytes. They are not included in the `response` reservation.
     pub(crate) shared: Option<(Sharing, usize)>,
     /// For each range of the response, in order, the keys that are not in the response yet and are
     /// read while it is sent.
@@ -113,12 +113,12 @@ pub(crate) struct Blockage {
 pub(super) struct Flow {
     /// Set while the client is not reading the response.
     pub(super) blocked: Option<Blockage>,
-    /// The number of ticks since the client last read something.
+    /// The number of one-second ticks since the client last read something.
     pub(super) silent_ticks: u32,
     /// The number of consecutive ticks for which the response has been blocked, or `None` while
     /// `Stalls` does not track the response.
     pub(super) blocked_ticks: Option<u32>,
-    /// The number of ticks for which the response has delayed a compaction.
+    /// The number of one-second ticks for which the response has delayed a compaction.
     pub(super) pinned_ticks: u32,
     pub(super) must_end: bool,
 }
@@ -135,7 +135,8 @@ pub(crate) struct WatchGauges {
     pub(crate) ready_bytes: AtomicUsize,
     /// The size of the events in the stream's queue. Unit: bytes.
     pub(crate) queued_bytes: Mutex<Arc<AtomicUsize>>,
-    /// The revision that the stream protects from compaction while it sends a very large revision.
+    /// The revision that the stream protects from compaction while it sends that revision in
+    /// batches, because the events are too large to hold in memory.
     pub(crate) pinned: Mutex<std::sync::Weak<i64>>,
 }
 
@@ -155,7 +156,8 @@ impl Call {
         }
     }
 
-    /// Whether the call has streamed ranges, and all of them were read ahead.
+    /// Whether the call has ranges that are read while the response is sent, and the remaining keys
+    /// of all of them have been loaded into memory early.
     pub(super) fn is_read_ahead(&self) -> bool {
         let listings = self.listings_read.lock();
         !listings.is_empty() && listings.iter().all(|is_read| is_read.load(Ordering::Relaxed))
@@ -175,13 +177,13 @@ impl Call {
         }
     }
 
-    /// Reports that the call was delayed or refused.
+    /// Records in the table of limited clients that the call was delayed or refused.
     pub(crate) fn report(&self, limit: Limit) {
         let key = self.notes().key.clone();
         self.connection_budget.report(limit, &key);
     }
 
-    /// Counts the call among the open streams, if there is room.
+    /// Counts the call among the open streams, if the memory budget has room for another stream.
     pub(crate) fn open_stream(&self, purpose: Use, has_login: bool) -> Result<(), Status> {
         let mut reservation = self.connection_budget.reserve_for(purpose, has_login);
         if !reservation.try_set(STREAM_BYTES) {

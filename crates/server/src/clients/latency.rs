@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use kelson_storage::DurationHistogram;
 
-/// Each power of two of microseconds has this many buckets, so a percentile is off by at most an
-/// eighth.
+/// The number of histogram buckets for each doubling of the latency. A percentile is therefore off
+/// by at most an eighth.
 const STEPS: usize = 8;
 /// This many buckets cover `u32::MAX` microseconds, which is over an hour.
 const BUCKETS: usize = 30 * STEPS;

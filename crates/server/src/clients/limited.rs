@@ -12,14 +12,14 @@ use crate::events::{LIMITED, emit_warning};
 
 /// A call counts as delayed if it has waited this long behind other calls of its own client.
 pub(crate) const DELAY_MIN: Duration = Duration::from_millis(100);
-/// A row is dropped when its client has not been limited for this long.
+/// A client's row is dropped when none of its calls was delayed or refused for this long.
 const ROW_LIFETIME: Duration = Duration::from_secs(300);
 /// The maximum number of rows, which also bounds the number of series of the metric.
 const ROWS_MAX: usize = 32;
 /// The minimum time between two events about limited clients in the event log.
 const EVENT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What happened to a call, and for lack of which resource.
+/// Whether a call was delayed or refused, and for lack of which resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Limit {
     ReplicationDelay,
@@ -42,7 +42,7 @@ impl Limit {
     }
 }
 
-/// The limited calls of one client on one prefix.
+/// The delayed or refused calls of one client on one key prefix.
 #[derive(Clone)]
 pub(crate) struct Row {
     pub(crate) client: Arc<Client>,
@@ -60,12 +60,13 @@ struct Table {
     last_event: Option<Instant>,
 }
 
-/// The clients that were limited in the last minutes.
+/// The clients whose calls were delayed or refused in the last few minutes.
 #[derive(Default)]
 pub(crate) struct Limited(Mutex<Table>);
 
 impl Limited {
-    /// Counts a limited call. If the table is full, the row with the fewest calls makes room.
+    /// Counts a delayed or refused call. If the table is full, the row with the fewest calls is
+    /// evicted.
     pub(super) fn count(&self, client: &Arc<Client>, prefix: &[u8], limit: Limit) {
         let prefix = shortened(prefix);
         let now = Instant::now();
@@ -99,7 +100,7 @@ impl Limited {
         emit_warning(LIMITED, None, "limiting a client", &detail);
     }
 
-    /// Returns the rows of the clients that were limited within [`ROW_LIFETIME`].
+    /// Returns the rows of the clients whose calls were delayed or refused within [`ROW_LIFETIME`].
     pub(crate) fn rows(&self) -> Vec<Row> {
         let mut table = self.0.lock();
         table.rows.retain(|row| row.last_call.elapsed() < ROW_LIFETIME);

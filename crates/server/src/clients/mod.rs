@@ -57,7 +57,7 @@ pub(crate) struct Activity {
     /// The responses that are blocked because their clients are not reading.
     pub stalls: Stalls,
     pub(crate) throttle: Throttle,
-    /// Whether the data have changed during the last tick.
+    /// Whether the store's data changed between the two most recent ticks.
     pub(crate) is_written: AtomicBool,
     /// The audit log, if `--audit-log` is set.
     pub(crate) audit: Option<Audit>,
@@ -130,7 +130,7 @@ impl Activity {
     }
 
     /// Advances the statistics and the timeouts by one tick. `store_bytes` is the size of the
-    /// stored data, and `is_written` is whether the data has changed since the last call.
+    /// stored data, and `is_written` is whether the data has changed since the previous tick.
     pub(crate) fn tick(&self, store_bytes: u64, is_written: bool) {
         self.is_written.store(is_written, Relaxed);
         self.window.tick();

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
-/// A client is reported if, per minute, it reads more than this multiple of the store's size and
-/// more than `USUAL_BYTES_MIN`. A kube-apiserver reads the whole store once when it starts.
+/// A client is reported as greedy if, per minute, it reads more than `USUAL_READS` times the
+/// store's size and more than `USUAL_BYTES_MIN` bytes. A kube-apiserver reads the whole store once
+/// when it starts.
 const USUAL_READS: u64 = 2;
 const USUAL_BYTES_MIN: u64 = 512 << 20;
 const TICKS_PER_MINUTE: u64 = 60;
@@ -14,7 +15,8 @@ const TICKS_PER_MINUTE: u64 = 60;
 #[derive(Default)]
 pub(crate) struct Share {
     streams: AtomicUsize,
-    /// The bytes of large responses that were sent beyond the usual rate.
+    /// The bytes of large responses that the client has received beyond the allowance of
+    /// [`USUAL_READS`].
     excess: AtomicU64,
     is_greedy: AtomicBool,
 }
@@ -49,7 +51,7 @@ impl Share {
         self.excess.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// Subtracts one tick's share of the usual volume per minute from the excess. Returns whether
+    /// Subtracts one tick's read allowance (see [`USUAL_READS`]) from `excess`. Returns whether
     /// there was any excess.
     pub(super) fn tick(&self, store_bytes: u64) -> bool {
         let usual = (USUAL_READS * store_bytes).max(USUAL_BYTES_MIN);

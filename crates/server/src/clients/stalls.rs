@@ -14,12 +14,12 @@ use super::call::{Blockage, Call, Flow};
 
 /// A response that is blocked for this many consecutive ticks is reported as stalled.
 const STALLED_TICKS: u32 = 2;
-/// The number of ticks without progress after which a response may be aborted, or a whole
-/// connection closed, to free memory.
+/// The number of one-second ticks in which a client transfers no data, after which its response may
+/// be aborted, or its whole connection closed, to free memory.
 const SILENT_TICKS: u32 = 10;
 const SILENT_CONNECTION_TICKS: u64 = 15;
-/// A response that delays a compaction is aborted after this many ticks without progress, or after
-/// `PINNED_TICKS` in total.
+/// A response that delays a compaction is aborted after this many ticks in which its client reads
+/// nothing, or after `PINNED_TICKS` in total.
 const PINNED_SILENT_TICKS: u32 = 60;
 const PINNED_TICKS: u32 = 3600;
 
@@ -40,7 +40,7 @@ pub(crate) struct Stalls {
 pub(crate) struct Stall {
     /// The call that the response belongs to.
     pub call: Arc<Call>,
-    /// The number of ticks for which the response has been blocked.
+    /// The number of one-second ticks for which the response has been blocked.
     pub ticks: u32,
     /// The memory that the response holds. Events that several streams share are counted for each
     /// stream.
@@ -161,8 +161,8 @@ impl Stalls {
         flow.blocked_ticks.is_some()
     }
 
-    /// Aborts responses without recent progress, the largest first, until `goal` bytes are freed.
-    /// Returns whether any response was aborted.
+    /// Aborts responses whose clients have stopped reading, the largest first, until `goal` bytes
+    /// are freed. Returns whether any response was aborted.
     fn end_streams(&self, budget: &Budget, goal: usize) -> bool {
         let mut freed = 0;
         for stall in self.list().iter().filter(|stall| stall.bytes > SMALL) {
@@ -176,9 +176,9 @@ impl Stalls {
     }
 }
 
-/// Closes connections without recent progress, the largest first, until `goal` bytes are freed.
-/// These connections hold memory that aborting a single response cannot free: a partial request,
-/// many small responses, or an HTTP/1 response.
+/// Closes connections whose clients have stopped sending and reading, the largest first, until
+/// `goal` bytes are freed. These connections hold memory that aborting a single response cannot
+/// free: a partial request, many small responses, or an HTTP/1 response.
 fn close_connections(budget: &Budget, mut silent: Vec<Arc<ConnectionBudget>>, goal: usize) -> bool {
     silent.sort_by_cached_key(|connection_budget| {
         Reverse(connection_budget.in_transit.load(Relaxed))

@@ -25,19 +25,19 @@ use parking_lot::Mutex;
 /// bounds. If the latency is high even without large responses, the machine has little spare CPU.
 const PARTS: f32 = 8.0;
 const PARTS_MAX: f32 = 32.0;
-/// Each multiple of this time in the usual latency allows the throttle one more part. Unit:
-/// seconds.
+/// A high latency permits stronger throttling: the upper bound of `parts` is the usual p99 latency
+/// divided by this time. Unit: seconds.
 const LATENCY_PER_PART: f32 = 0.001;
-/// A request counts as delayed from this multiple of the usual p99 latency on.
+/// A request counts as delayed if it takes longer than this multiple of the usual p99 latency.
 const TOLERANCE: f32 = 1.3;
-/// The pauses settle where one in this many requests is delayed.
+/// The throttle settles at the strength at which one in this many requests is delayed.
 const DELAYED_ONE_IN: f32 = 150.0;
-/// How far one slow request moves the estimate of the p99 latency.
+/// The fraction by which one slow request raises the estimate of the p99 latency.
 const QUANTILE_STEP: f32 = 0.1;
 /// A time slice and a request that are further apart than this have not competed for the CPU.
 const OVERLAP: Duration = Duration::from_millis(50);
-/// The resolution of timers. A slice counts for at most this long, because a longer one was
-/// interrupted.
+/// The resolution of timers. A time slice is charged at most this long, because a longer slice was
+/// preempted.
 const TICK: Duration = Duration::from_millis(1);
 
 /// The throttle for large responses, which all connections share.
@@ -50,10 +50,10 @@ struct State {
     /// The p99 latency of requests while large responses are absent or at their slowest. Unit:
     /// seconds.
     usual: f32,
-    /// Large responses get one part in this many of the CPUs; up to 1, there is no limit.
+    /// Large responses get 1/`parts` of the CPU time. A value of 1 or less means no limit.
     parts: f32,
     last_request: Instant,
-    /// When the pause of the last slice ends.
+    /// When the pause after the most recent time slice ends.
     last_pause: Instant,
 }
 

@@ -1,6 +1,6 @@
 //! Sends traces of sampled calls to an OpenTelemetry collector, with etcd's span names. The spans
-//! are built from the notes of a call when the call ends, so a call that is not traced has no
-//! overhead.
+//! are built from the facts recorded about a call when the call ends, so a call that is not traced
+//! has no overhead.
 
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -21,11 +21,13 @@ const TICKS_PER_PERIOD: u32 = 10;
 const PERIODS: usize = 30;
 /// Threads record in different shards, so that they do not wait for each other.
 const SHARDS: usize = 8;
-/// The maximum number of sums per shard and tick. Calls with further subjects are not counted,
-/// unless they are expensive.
+/// The maximum number of groups of calls (see [`Subject`]) per shard and tick. Calls that would
+/// start a further group are not counted. For calls that take at least `EXPENSIVE`, the maximum is
+/// twice as high.
 const SUMS_MAX: usize = 1024;
 const EXPENSIVE: Duration = Duration::from_millis(10);
-/// A period keeps this many of its most expensive sums, and of its slowest calls.
+/// A [`Period`] keeps the totals of its `SUMS_KEPT` most expensive groups of calls, and its
+/// `SLOW_KEPT` slowest calls.
 const SUMS_KEPT: usize = 512;
 const SLOW_KEPT: usize = 10;
 /// The number of dropped idle connections that are remembered.
@@ -42,11 +44,12 @@ pub(crate) struct Subject {
     pub user: String,
     /// The method, or `List` for a read of a range.
     pub method: String,
-    /// The key of a single call or, in a sum, the prefix that identifies the kind of key.
+    /// The key of a single call or, for a group of calls, the prefix that identifies the kind of
+    /// key.
     pub key: String,
 }
 
-/// The totals of the calls that have the same subject.
+/// The totals of the calls that have the same [`Subject`]: client, user, method and key prefix.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Sum {
     /// The number of calls.
@@ -89,7 +92,7 @@ pub(crate) struct SlowCall {
 /// The statistics of the calls in a period of time.
 #[derive(Default)]
 pub(crate) struct Period {
-    /// The length of the period.
+    /// The length of the period. Unit: one-second ticks.
     pub ticks: u32,
     /// The totals, keyed by the hash of their subject.
     pub sums: HashMap<u64, (Subject, Sum), RandomState>,
@@ -116,7 +119,7 @@ impl Period {
 
     fn trim(&mut self) {
         let mut sums: Vec<_> = self.sums.drain().collect();
-        // Sending a byte costs about a nanosecond.
+        // Bytes are converted to time for the ranking: sending a byte costs about a nanosecond.
         sums.sort_unstable_by_key(|(_, (_, sum))| {
             Reverse(sum.time + Duration::from_nanos(sum.bytes + sum.written))
         });
@@ -124,7 +127,7 @@ impl Period {
     }
 }
 
-/// A connection with open streams that the remote side closed after the connection had been idle.
+/// A connection that the remote side closed after an idle period, although streams were still open.
 #[derive(Clone)]
 pub(crate) struct Cut {
     /// The client that owned the connection.
@@ -137,9 +140,9 @@ pub(crate) struct Cut {
 
 #[derive(Default)]
 struct Shard {
-    /// The calls since the last tick.
+    /// The calls since the previous tick.
     period: Period,
-    /// The latencies of reads and of writes since the last call of `take_latencies`.
+    /// The latencies of reads and of writes since the previous call of `take_latencies`.
     latencies: [Latencies; 2],
 }
 
@@ -247,7 +250,7 @@ impl Window {
         periods[0].trim();
     }
 
-    /// The latencies of the reads and of the writes since the last call.
+    /// Takes the latencies of the reads and of the writes since the previous call of this method.
     pub(crate) fn take_latencies(&self) -> [Latencies; 2] {
         let mut all = <[Latencies; 2]>::default();
         for shard in &self.shards {

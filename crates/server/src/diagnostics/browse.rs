@@ -41,7 +41,7 @@ fn first(
 }
 
 /// The keys and folders directly below a prefix, beginning at `from`. A folder ends with a slash.
-/// `reads` counts the range reads that this function makes.
+/// `reads` is incremented for each range read.
 pub(super) fn keys(
     reader: &Reader,
     reads: &AtomicU64,

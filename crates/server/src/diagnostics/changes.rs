@@ -81,7 +81,7 @@ fn emit_member_changes(migration: &Migration, old: &View, new: &View, row: &Memb
     // A member that has never started is counted as an etcd member, because it may start as one.
     let runs_etcd = new.etcds.contains(&id);
     // A member whose rollback window has just ended ran Kelson during the whole window, so it has
-    // not changed its program.
+    // not switched from etcd to Kelson now.
     let ends_window = !runs_etcd && migration.had_window(id);
     if !before.client_ur_ls.is_empty() && old.etcds.contains(&id) != runs_etcd && !ends_window {
         let (code, change) = match runs_etcd {

@@ -41,8 +41,8 @@ pub(super) fn complete(members: &mut [Member]) {
     }
 }
 
-/// Returns the name of the voter that completed the quorum `seconds_ago`, and the duration of that
-/// voter's syncs at the time.
+/// Returns the name of the voter whose acknowledgment completed the quorum `seconds_ago`, and the
+/// duration of that voter's disk syncs at the time, in milliseconds.
 fn last_of_majority<'a>(
     all: &'a [Member],
     leader: &State,

@@ -16,17 +16,17 @@ use crate::clients::latency::p99_ms_between;
 use kelson_config::groups::Groups;
 
 const SAMPLES: usize = 300;
-/// The number of ticks between two snapshots of the usage by prefix.
+/// The number of one-second ticks between two snapshots of the space usage by key prefix.
 const USAGE_EVERY: u64 = 5;
 
 /// The recent measurements of this member, the newest first.
 #[derive(Default)]
 pub(super) struct History {
     pub(super) samples: Mutex<VecDeque<Sample>>,
-    /// The last two snapshots of the usage by prefix.
+    /// The two most recent snapshots of the space usage by key prefix.
     pub(super) usages: Mutex<VecDeque<(Arc<Usage>, Instant)>>,
-    /// The number of range reads by the status page since the last sample. They are subtracted from
-    /// the reads of clients.
+    /// The number of range reads by the status page since the previous sample. They are subtracted
+    /// from the reads of clients.
     pub(super) own_reads: AtomicU64,
 }
 

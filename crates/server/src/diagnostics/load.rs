@@ -14,7 +14,7 @@ use crate::clients::window::{Period, SlowCall, Subject};
 
 /// The maximum number of clients in a report.
 const CLIENTS_MAX: usize = 1000;
-/// The length of the other lists in a report.
+/// The maximum length of each list in a report, other than the list of clients.
 const TOP: usize = 25;
 
 pub(super) fn load(app: &App) -> Load {

@@ -51,7 +51,8 @@ const STATE_MAX: usize = 32 << 20;
 pub(crate) enum Viewer {
     /// A viewer who may see everything.
     Root,
-    /// A user who sees the keys that the user may read, but no clients.
+    /// A logged-in user, who sees only the keys for which the user has read permission, and no
+    /// clients.
     User(AuthInfo),
     /// A viewer with a client certificate whose permissions are not known yet. This viewer sees
     /// members and events, but no keys and no clients.
@@ -112,7 +113,7 @@ impl Reporter {
         })
     }
 
-    /// Records the history until the future is dropped.
+    /// Records this member's measurements once a second, until the future is dropped.
     pub(crate) async fn run(self: Arc<Self>) {
         // Record the etcd release at startup, while etcd's files still exist.
         drop(self.blocking(Self::release).await);

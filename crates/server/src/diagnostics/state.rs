@@ -80,8 +80,8 @@ pub(super) fn state(reporter: &Reporter) -> State {
     }
 }
 
-/// Returns the median sync time of the last five seconds that had syncs, so that a single slow sync
-/// does not cause a finding.
+/// Returns the median disk sync time in milliseconds, over the five most recent seconds that had
+/// syncs. The median keeps a single slow sync from being reported as a problem.
 fn usual_sync_ms(history: &[Sample]) -> f64 {
     let mut times: Vec<f64> = history.iter().filter_map(|sample| sample.sync_ms).take(5).collect();
     times.sort_by(f64::total_cmp);
@@ -102,8 +102,8 @@ fn certificates(config: &Config, now: i64) -> (Vec<Certificate>, Vec<String>) {
         let ends = all.filter_map(|der| {
             Some(x509_parser::parse_x509_certificate(&der).ok()?.1.validity().not_after.timestamp())
         });
-        // A chain expires with its first certificate. A list of CAs expires with its last, because
-        // it may still contain a CA that was replaced.
+        // A chain expires with its earliest-expiring certificate. A list of CAs expires with its
+        // latest-expiring one, because it may still contain a CA that was replaced.
         match if flag.ends_with("ca-file") { ends.max() } else { ends.min() } {
             Some(end) => readable.push(Certificate { flag, seconds_left: end - now }),
             None if path.is_empty() => {}

@@ -27,8 +27,9 @@ use crate::net::listen::HttpResponse;
 
 /// Maximum size of a chunk. A longer line is sent in several chunks. Unit: bytes.
 const CHUNK_MAX: usize = 32 << 20;
-/// How often a response that waits for memory reports progress. The interval is shorter than the
-/// interval at which `Stalls` checks for slow readers.
+/// How often a response that waits for memory marks its connection as active, so that the client
+/// does not count as a slow reader. The interval is shorter than the interval at which `Stalls`
+/// checks for slow readers.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The parts of a JSON response. An error means that the response is aborted in the middle of a
@@ -47,8 +48,8 @@ pub(super) struct Replies {
     call: Arc<Call>,
     activity: Arc<Activity>,
     reservation: Reservation,
-    /// The memory reservation of the last large chunk. The reservation is released when that chunk
-    /// has been sent.
+    /// The memory reservation of the most recent large chunk. The reservation is released when that
+    /// chunk has been sent.
     last_chunk: Weak<Reservation>,
 }
 
@@ -177,9 +178,9 @@ impl Replies {
     }
 }
 
-/// Waits until `bytes` of memory are reserved. Once the last chunk has been sent, the client is
-/// waiting for this member, so this function reports progress to keep the client from counting as
-/// stalled.
+/// Waits until `bytes` of memory are reserved. Once the previous chunk has been sent, the client is
+/// waiting for this member, so this function marks the connection as active to keep the client from
+/// counting as a slow reader.
 async fn wait_for_memory(
     call: &Call,
     bytes: usize,

@@ -42,7 +42,8 @@ pub(super) struct Transcoder {
 
 struct Object {
     message: MessageDescriptor,
-    /// The total length of this message's fields whose conversion has not begun.
+    /// The total length in bytes of the fields that are still to be converted, not counting the
+    /// current field.
     left: usize,
     last_field: Option<FieldDescriptor>,
 }

@@ -95,7 +95,8 @@ pub(super) async fn report<B>(
         }
         let result = match state.app.get() {
             Some(app) => check.run(state, app).await,
-            // A member on standby counts as live, because a restart would only make it wait again.
+            // A member on standby (waiting to take part in its cluster) counts as live, because a
+            // restart would only make it wait again.
             None if kind == "livez" && state.standby().is_some() => Ok(()),
             None => Err(STARTING.to_owned()),
         };

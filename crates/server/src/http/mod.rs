@@ -60,7 +60,7 @@ struct HttpState {
     /// The sources of the metrics that are read at scrape time. This field is set once the member
     /// has started.
     sources: OnceLock<Sources>,
-    /// The reason why the member's startup is on standby, for as long as it is.
+    /// The reason why the starting member cannot take part in its cluster yet, while there is one.
     standby: OnceLock<watch::Receiver<Option<Standby>>>,
 }
 
@@ -92,7 +92,8 @@ impl HttpService {
         }
     }
 
-    /// Lets health checks and metrics report that the member's startup is on standby.
+    /// Lets health checks and metrics report why the starting member cannot take part in its
+    /// cluster yet.
     pub(crate) fn with_standby(self, standby: watch::Receiver<Option<Standby>>) -> Self {
         self.state.standby.get_or_init(|| standby);
         self

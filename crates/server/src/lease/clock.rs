@@ -37,7 +37,7 @@ impl LeaseClock {
         now.saturating_duration_since(self.seen) > self.gap_max
     }
 
-    /// The reading at the last acknowledgment.
+    /// The reading of the lease clock at the latest quorum acknowledgment.
     pub(super) fn at_last_quorum(&self) -> Instant {
         self.reading
     }

@@ -28,11 +28,11 @@ pub(super) struct Deadlines {
 #[derive(Default)]
 pub(super) struct OpenProposals {
     pub(super) term: Term,
-    /// The ids of the leases whose revocation was proposed. A proposal has no grant number, so it
-    /// would also revoke a later lease with the same id.
+    /// The ids of the leases whose revocation was proposed. A proposal names only the id and not a
+    /// particular grant, so it would also revoke a later lease with the same id.
     revoked_ids: HashSet<i64>,
-    /// Whether proposed checkpoints may still be applied. Like revocations, checkpoints have no
-    /// grant numbers.
+    /// Whether proposed lease checkpoints (log entries with remaining TTLs) may still be applied.
+    /// Like revocations, checkpoints do not identify a particular grant of a lease id.
     has_checkpoints: bool,
 }
 
@@ -43,8 +43,8 @@ pub(super) struct Deadline {
     /// When the lease is next checked for expiry. This time equals `ends`, or is later if a
     /// revocation was proposed and may have to be retried.
     check_at: Instant,
-    /// Whether a checkpoint that was applied, or may still be applied, gives the lease less than
-    /// its full TTL.
+    /// Whether a checkpoint (a log entry with the remaining TTL) gives the lease less than its full
+    /// TTL. Checkpoints that may still be applied count too.
     has_checkpoint: bool,
     /// Whether the deadline was set when this member became the leader, and not by a renewal or a
     /// grant.
@@ -55,7 +55,8 @@ pub(super) struct Deadline {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DeadlineRenewal {
     Renewed,
-    /// The lease was renewed on this leader, but the next leader would use an older checkpoint.
+    /// The lease was renewed on this leader, but the next leader would use the shorter remaining
+    /// TTL from an earlier checkpoint in the log.
     StaleCheckpoint,
     /// The lease has expired, or a proposal to end a lease with this id may still be applied.
     Ending,
@@ -92,8 +93,8 @@ impl Deadlines {
         std::mem::take(&mut self.leases)
     }
 
-    /// Moves a deadline that was restarted by the election back to `ends`, if that is earlier. Does
-    /// nothing if the lease has been renewed since the election.
+    /// Shortens a lease's deadline to `ends`, if the election restarted the deadline and `ends` is
+    /// earlier. Does nothing if the lease has been renewed since the election.
     pub(super) fn inherit(&mut self, id: i64, ends: Instant) {
         let Some(deadline) = self.leases.get_mut(&id).filter(|it| it.is_restarted) else { return };
         deadline.is_restarted = false;
@@ -126,7 +127,8 @@ impl Deadlines {
         }
     }
 
-    /// Updates the table from the store: new leases start now, and missing ones are removed.
+    /// Updates the table from the store: the TTLs of new leases start now, and leases that the
+    /// store no longer has are removed.
     pub(super) fn reconcile(&mut self, leases: &[GrantedLease], now: Instant) {
         for lease in leases {
             self.reconcile_one(lease, now);
@@ -176,9 +178,9 @@ impl Deadlines {
         self.order.first().is_some_and(|(check_at, _)| *check_at <= now)
     }
 
-    /// Up to `most` expired leases as pairs of id and grant, the longest expired first. The same
-    /// lease is returned again only after `retry` and after a call of
-    /// [`Deadlines::revocation_settled`].
+    /// Returns up to `most` expired leases as pairs of id and grant number, the longest expired
+    /// first. The same lease is returned again only after `retry` has passed and
+    /// [`Deadlines::revocation_settled`] was called.
     pub(super) fn due(&mut self, now: Instant, most: usize, retry: Duration) -> Vec<(i64, u64)> {
         let due = self.order.range(..=(now, i64::MAX)).take(most);
         let due: Vec<i64> = due.map(|(_, id)| *id).collect();
@@ -196,7 +198,8 @@ impl Deadlines {
         given
     }
 
-    /// Records that no proposal of `term` to revoke a lease with this id can be applied any more.
+    /// Records that every proposal from `term` to revoke a lease with this id has been applied or
+    /// can never be applied.
     pub(super) fn revocation_settled(&mut self, id: i64, term: Term) {
         if self.open_proposals.term == term {
             self.open_proposals.revoked_ids.remove(&id);
@@ -224,7 +227,7 @@ impl Deadlines {
         checkpoints.collect()
     }
 
-    /// Records that no checkpoint that was proposed in `term` can be applied any more.
+    /// Records that every checkpoint proposed in `term` has been applied or can never be applied.
     pub(super) fn checkpoints_settled(&mut self, term: Term) {
         if self.open_proposals.term == term {
             self.open_proposals.has_checkpoints = false;

@@ -78,7 +78,8 @@ fn of_leader<T>(text: &str) -> Option<Result<T, Error>> {
     }
 }
 
-/// Returns the error that has the text that another member sent, if there is such an error.
+/// Returns the error whose text is `text`, as sent by another member, or `None` if no error has
+/// that text.
 fn error_of(text: &str) -> Option<Error> {
     Error::ALL.iter().copied().find(|error| error.text() == text)
 }

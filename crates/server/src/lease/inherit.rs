@@ -49,8 +49,8 @@ impl Lessor {
         LeaseTimesServer::new(LeaseTimesService(self))
     }
 
-    /// Returns the remaining lease times from the last term before `term` in which this member led.
-    /// The reply is empty if there are no such times.
+    /// Returns the remaining lease times from this member's most recent leadership, if its term is
+    /// lower than `term`. The reply is empty if there are no such times.
     fn times_for_successor(&self, term: u64) -> InheritReply {
         {
             let mut tenure = self.tenure.lock();

@@ -75,8 +75,8 @@ pub(crate) struct Lessor {
     clock: Mutex<LeaseClock>,
     /// Notifies waiting renewals whenever the outcome of a proposal becomes known.
     outcomes: watch::Sender<()>,
-    /// This lock is held for writing while checkpoints are proposed, and for reading while a
-    /// checkpoint is cleared.
+    /// This lock is held for writing while lease checkpoints (log entries with remaining TTLs) are
+    /// proposed, and for reading while a checkpoint is cleared.
     checkpoint_lock: RwLock<()>,
 }
 
@@ -403,8 +403,8 @@ impl Lessor {
     /// revocations and renewals from the previous leader that this member has not applied.
     fn leading(&self) -> Option<parking_lot::MutexGuard<'_, Deadlines>> {
         let mut deadlines = self.deadlines.lock();
-        // The status is read under the lock, so that no caller restores the deadlines of a term
-        // that another caller has already seen end.
+        // The status is read under the lock. Otherwise one caller could restore the deadlines of a
+        // term after another caller has seen that term end.
         let status = self.app.node.status();
         let applied = self.app.reader.applied();
         let mut tenure = self.tenure.lock();
@@ -437,7 +437,8 @@ impl Lessor {
         leads.then_some(deadlines)
     }
 
-    /// Restarts all leases. `applied` is an entry of this member's term.
+    /// Restarts the TTLs of all leases when this member becomes the leader. `applied` is an entry
+    /// of this member's term.
     fn promote(&self, deadlines: &mut Deadlines, tenure: &mut Tenure, applied: LogId) {
         let term = Term(applied.term);
         let is_same_term = deadlines.open_proposals.term == term;
@@ -463,7 +464,7 @@ impl Lessor {
         });
     }
 
-    /// Whether the present deadlines began with this promotion.
+    /// Whether `promotion` is the start of this member's current leadership.
     fn is_current(&self, promotion: Promotion) -> bool {
         self.tenure.lock().promotion == Some(promotion)
     }

@@ -23,21 +23,22 @@ pub(super) struct Tenure {
     /// The start of the current leadership. `None` if this member does not lead, or had no leases
     /// when it began to lead.
     pub(super) promotion: Option<Promotion>,
-    /// The log entry up to which the deadlines include every granted lease.
+    /// The deadlines include every lease that was granted up to this log entry.
     pub(super) position: LogId,
     /// When a quorum was last seen to acknowledge this member as its leader.
     pub(super) acknowledged: Option<Instant>,
     pub(super) former: Option<FormerDeadlines>,
 }
 
-/// The moment at which a leader created its deadlines.
+/// The start of a leadership, when the new leader created its lease deadlines.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Promotion {
     pub(super) at: Instant,
-    /// The lower bound of inherited deadlines, on the lease clock. The bound ensures that a renewal
-    /// that waited for the election still finds its lease.
+    /// The earliest deadline, on the lease clock, that a lease may get from the previous leader's
+    /// times. With this bound, a renewal that was delayed by the election still finds its lease.
     pub(super) earliest: Instant,
-    /// The log entry up to which the leases in the initial deadlines may have been granted.
+    /// Every lease that existed at the start of this leadership was granted at or before this log
+    /// entry.
     pub(super) position: LogId,
     /// Whether the leader may use the lease times of other members. This field is false if the
     /// leader has lost the record of which leases it renewed earlier in this term.

@@ -33,8 +33,8 @@ use writer::LineWriter;
 const QUIET_TARGETS: [&str; 9] =
     ["openraft", "h2", "hyper", "hyper_util", "rustls", "tonic", "tower", "reqwest", "tungstenite"];
 
-/// Targets of which only errors are kept. These parts of openraft warn at every heartbeat and vote
-/// that a member does not answer, while the connection to that member logs the failure once. The
+/// Targets of which only errors are kept. These parts of openraft warn about every unanswered
+/// heartbeat and vote request, whereas the connection to that member logs the failure once. The
 /// only warning of the storage engine sled is that it cannot run the program `sync`, which is
 /// intended (see `main`). A failed lookup of the resolver hickory is returned to its caller.
 const SILENT_TARGETS: [&str; 6] = [

@@ -61,8 +61,8 @@ pub(crate) struct Metrics {
     pub disk_backend_defrag_duration: Histogram,
     /// `etcd_disk_backend_snapshot_duration_seconds`: Maintenance.Snapshot, first byte to last.
     pub disk_backend_snapshot_duration: Histogram,
-    /// `etcd_disk_backend_commit_duration_seconds`: the last step of each checkpoint, which commits
-    /// it.
+    /// `etcd_disk_backend_commit_duration_seconds`: the duration of the commit that ends each
+    /// checkpoint of the store.
     pub disk_backend_commit_duration: Histogram,
     /// `etcd_disk_defrag_inflight`.
     pub disk_defrag_inflight: IntGauge,

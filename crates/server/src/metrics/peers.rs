@@ -36,7 +36,7 @@ pub(crate) struct PeerMetrics {
     /// `etcd_network_snapshot_send_*{To}` and `..._receive_*{From}`.
     sending: SnapshotMetrics,
     receiving: SnapshotMetrics,
-    /// Counters of the last scrape, by member id.
+    /// The values of the cumulative counters at the previous scrape, by member id.
     last_scrape: Mutex<BTreeMap<u64, PeerCounters>>,
     /// `etcd_server_learner_promote_successes`.
     pub promote_successes: IntCounter,
@@ -167,8 +167,9 @@ impl PeerMetrics {
         }
     }
 
-    /// Adds the increase since the last scrape. The lock is held while the counters are read: two
-    /// scrapes could otherwise add their values in the wrong order, and count an increase twice.
+    /// Adds the increase since the previous scrape. The lock is held while the counters are read:
+    /// two scrapes could otherwise add their values in the wrong order, and count an increase
+    /// twice.
     pub(crate) fn add_increase(&self, read: impl FnOnce() -> Vec<(u64, PeerCounters)>) {
         let mut last_scrape = self.last_scrape.lock();
         let mut receiving = 0;
@@ -201,7 +202,7 @@ impl PeerMetrics {
     }
 }
 
-/// Bytes transferred since the last call of `take`.
+/// Bytes transferred since the previous call of `take`.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
     sent: AtomicU64,

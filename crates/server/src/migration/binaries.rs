@@ -80,8 +80,8 @@ impl Binaries {
         before.is_some_and(|before| before != binary) && known.had_window.contains(&member)
     }
 
-    /// Adds the time at which an etcd was last seen to a probe reply. Only the time in this
-    /// member's own files is sent: a time from another member would move later with each hop.
+    /// Adds to a probe reply how long ago an etcd member was last seen running. Only the time in
+    /// this member's own files is sent: a time from another member would move later with each hop.
     pub(super) fn write_headers(rollback: &RollbackState, metadata: &mut MetadataMap) {
         if let Some(window) = rollback.window().filter(|window| window.is_open()) {
             let ago = window.etcd_seen().elapsed().as_millis() as u64;

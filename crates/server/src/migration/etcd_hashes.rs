@@ -23,7 +23,8 @@ const PAUSE_PART: u32 = 20;
 /// with the other members.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 /// etcd applies no writes while it hashes. After a hash, an etcd member therefore gets a cooldown
-/// of one second for each `COOLDOWN_BYTES` of data, up to [`PAUSE_MAX`].
+/// (a time without routine hash requests) of one second for each `COOLDOWN_BYTES` of data, up to
+/// [`PAUSE_MAX`].
 const COOLDOWN_BYTES: i64 = 1 << 20;
 /// The time between two checks of which etcd members are connected. It is shorter than a restart of
 /// etcd, so that a restart during a cooldown is noticed.
@@ -58,14 +59,14 @@ pub(crate) struct Results {
     /// The revision of the last comparison with another member, or 0 if there was none.
     pub(crate) revision: i64,
     pub(crate) doubts: BTreeMap<u64, Doubt>,
-    /// The end of the cooldown of each etcd member that has replied in a conclusive comparison and
-    /// has stayed connected since.
+    /// When each etcd member's cooldown (see [`COOLDOWN_BYTES`]) ends. A member is listed if it has
+    /// replied in a conclusive comparison and has stayed connected since.
     cooldowns: BTreeMap<u64, Instant>,
 }
 
 impl Results {
     /// Whether at least one etcd member is connected, and all connected etcd members are in their
-    /// cooldown.
+    /// cooldown (see [`COOLDOWN_BYTES`]).
     fn are_all_in_cooldown(&self, app: &App, members: &[u64]) -> bool {
         let is_in_cooldown = |id| self.cooldowns.get(id).is_some_and(|end| Instant::now() < *end);
         let mut etcds = members.iter().filter(|id| app.node.runs_etcd(**id)).peekable();
@@ -97,8 +98,8 @@ impl Results {
         rounds
     }
 
-    /// Starts the cooldown of each etcd member that has replied in this comparison or an earlier
-    /// one.
+    /// Starts the cooldown (see [`COOLDOWN_BYTES`]) of each etcd member that has replied in this
+    /// comparison or an earlier one.
     fn start_cooldowns(&mut self, app: &App, tally: &Tally<u32>) {
         let seconds = (app.reader.sizes().in_use / COOLDOWN_BYTES).unsigned_abs();
         let end = Instant::now() + Duration::from_secs(seconds).min(PAUSE_MAX);

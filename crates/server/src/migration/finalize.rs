@@ -12,8 +12,8 @@ use crate::services::admission::Admission;
 
 /// The longest wait for the reachable members to end their rollback windows.
 const END_TIMEOUT: Duration = Duration::from_secs(3);
-/// Each member reads its state before it ends its window, at about this speed. The wait is extended
-/// for that read, by at most `READ_TIMEOUT`.
+/// Each member reads its whole store before it ends its rollback window, at about this speed. The
+/// wait is extended for that read, by at most `READ_TIMEOUT`.
 const READ_BYTES_PER_SECOND: u64 = 100 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(9);
 const POLL: Duration = Duration::from_millis(50);

@@ -120,8 +120,8 @@ async fn announce(
 }
 
 /// Waits until every member has durably recorded that the log is committed up to `index`. A member
-/// that lost the announcement in a crash would ignore the etcd member, and might find no leader
-/// without it.
+/// that crashed and lost the announcement that a member will run etcd would ignore the etcd member,
+/// and might find no leader without it.
 async fn wait_until_saved(
     app: &App,
     members: &[Member],
@@ -191,7 +191,8 @@ async fn check_members(
         match tokio::time::timeout(app.limits.election_timeout, client.version(VersionRequest {}))
             .await
         {
-            // A starting member would undo the announcement when it publishes itself.
+            // A starting member would undo the announcement when it publishes its attributes
+            // through Raft.
             Ok(Ok(answer)) if member.id == chosen && answer.metadata().contains_key(STARTING) => {
                 return refuse("is still starting: wait until it is healthy");
             }

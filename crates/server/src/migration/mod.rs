@@ -78,7 +78,7 @@ impl Migration {
         self.binaries.deadline(&self.app.node, &self.app.rollback, &self.app.reader)
     }
 
-    /// Adds this feature's header to a probe reply.
+    /// Adds the rollback window's header to a probe reply.
     pub(crate) fn write_headers(&self, headers: &mut MetadataMap) {
         Binaries::write_headers(&self.app.rollback, headers);
     }

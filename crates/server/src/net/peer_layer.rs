@@ -31,8 +31,8 @@ const SENDER: &str = "kelson-from";
 /// Header with the cluster id of the calling member, in lower-case hexadecimal.
 const CLUSTER: &str = "kelson-cluster";
 
-/// Path prefixes of the short calls, which run on the consensus thread where they arrive. All other
-/// calls may take long, and run on the worker threads.
+/// Path prefixes of the short calls, which arrive on the consensus thread and also run there. All
+/// other calls may take long, and run on the worker threads.
 const BRIEF_CALLS: [&str; 4] = [
     "/kelson.peer.Heartbeats/",
     "/kelson.peer.Peer/",
@@ -130,8 +130,8 @@ struct Counters {
 
 impl MemberCounters {
     /// Returns the counters, or `None` if the id is not a member, so that callers cannot create
-    /// arbitrary metric labels. The leader's stream may begin before the entry that adds the leader
-    /// is applied, so the lookup is repeated for each message until it succeeds.
+    /// arbitrary metric labels. The leader's stream may begin before this member has applied the
+    /// entry that adds the leader, so the lookup is repeated for each message until it succeeds.
     fn find(&self) -> Option<&Counters> {
         if self.found.get().is_none() {
             self.reader.members().iter().find(|member| member.id == self.id)?;

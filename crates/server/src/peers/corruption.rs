@@ -19,11 +19,11 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::key_hashes::{self, Poll, covers_only_keys, own_hash, peer_hash};
 use crate::app::App;
 
-/// Time between two comparisons of the hash chains.
+/// Time between two comparisons of the members' hash chains (running hashes over the applied
+/// entries).
 const CHAIN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The longest wait for this member to apply the log up to the index that another member has
-/// applied.
+/// The longest wait for this member to catch up with another member's applied index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// In the check at startup, another member may take this many times as long as this member to
@@ -65,8 +65,8 @@ pub(crate) async fn compare_chains(app: App) {
     }
 }
 
-/// Returns a member's chain hash at `index`, where 0 means its newest index. Returns `None` if the
-/// hash cannot be compared with this member's.
+/// Returns a member's chain hash (its running hash over the applied entries) at `index`, where 0
+/// means its newest index. Returns `None` if the hash cannot be compared with this member's.
 async fn chain_of(app: &App, member: u64, index: u64) -> Option<ChainReply> {
     let mut client = SideClient::new(app.node.peer_channel(member));
     let asked = client.chain(ChainRequest { index });
@@ -234,7 +234,8 @@ enum Comparison {
 /// The leader's data, for comparison with the others.
 struct LeaderData {
     ours: HashKv,
-    /// The store revision, including everything that was committed when the others answered.
+    /// The leader's store revision, read after the other members answered. It includes everything
+    /// that was committed at the time of their answers.
     revision: i64,
     compacted: i64,
 }
@@ -255,8 +256,8 @@ impl LeaderData {
     }
 }
 
-/// Creates a tally with the leader's vote, which is `None`. Each member that agrees with the leader
-/// is added as `None` too.
+/// Creates a tally that holds only the leader's hash, represented as `None`. Each member that
+/// agrees with the leader is added as `None` too.
 fn leaders_tally<H: Ord>(app: &App) -> Tally<Option<H>> {
     let mut tally = Tally::new(app.node.voters());
     tally.add(app.node.status().member_id, None);

@@ -1,4 +1,5 @@
-//! Turns group commit on while the machine is short of CPU. With CPU to spare, no write is delayed.
+//! Turns group commit (delaying writes briefly to replicate them together) on while the machine is
+//! short of CPU. With CPU to spare, no write is delayed.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ const ENTRIES_MIN: u64 = 50;
 const BEGIN: u64 = 15;
 const END: u64 = 35;
 
-/// The CPU time of the machine. Unit: ticks.
+/// The cumulative CPU time of the machine. Unit: kernel clock ticks.
 #[derive(Clone, Copy, Default)]
 struct Usage {
     idle: u64,

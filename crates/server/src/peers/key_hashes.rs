@@ -81,7 +81,7 @@ pub(crate) fn others(app: &App) -> Vec<u64> {
     app.reader.members().iter().map(|member| member.id).filter(|id| *id != own).collect()
 }
 
-/// The hash of a member, if it can be compared with this member's.
+/// Returns another member's key hash, or `None` if it cannot be compared with this member's.
 async fn comparable(app: &App, member: u64, ours: HashKv, as_etcd: bool) -> Option<u32> {
     let answer =
         peer_hash(app, member, ours.hash_revision, as_etcd).await.map(Response::into_inner);

@@ -16,17 +16,19 @@ const AVOIDS_LEADERSHIP: &str = "kelson-avoids-leadership";
 const STALLED: &str = "stalled";
 
 const WINDOW_SECONDS: u64 = 6;
-/// A round trip must have been slow in this many different seconds of the window, so that one long
-/// pause is not enough.
+/// The leader counts as slow only if its probe round trips exceeded [`SLOW`] in this many of the
+/// last [`WINDOW_SECONDS`] seconds, so that one long pause is not enough.
 const SLOW_SECONDS: usize = 4;
 const SLOW: Duration = Duration::from_millis(50);
-/// How many times as slow as a majority of the others the leader must be.
+/// The leader counts as slow only if its mean round trip exceeds this multiple of the round trip to
+/// a majority of the other members.
 const FACTOR: u32 = 10;
 const COMPLAINT_LASTS: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(crate) struct LeaderQuality {
-    /// The end time and the duration of each round trip in the window, by member.
+    /// The end time and the duration of each probe round trip in the last [`WINDOW_SECONDS`]
+    /// seconds, by member.
     round_trips: BTreeMap<u64, VecDeque<(Instant, Duration)>>,
     own_complaint: Option<Instant>,
     complaints: BTreeMap<u64, Instant>,
@@ -67,8 +69,8 @@ impl LeaderQuality {
             voters.iter().filter(|id| **id != leader).filter_map(|id| self.mean(*id)),
         );
         others.sort_unstable();
-        // `usual` is the mean round trip of the slowest member in the fastest group that forms a
-        // majority together with this member.
+        // `usual` is the mean round trip needed to reach a majority without the leader: that of the
+        // slowest among the fastest voters that, with this member, form a majority.
         let Some(usual) = others.get((voters.len() / 2).saturating_sub(1)) else { return false };
         let slow =
             self.round_trips.get(&leader).into_iter().flatten().filter(|(_, time)| *time > SLOW);

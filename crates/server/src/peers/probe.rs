@@ -40,7 +40,8 @@ const LEADER_ROUND: Duration = Duration::from_millis(200);
 /// Longest wait for an answer. Source: etcd's read timeout of peer connections.
 const ANSWER_TIME: Duration = Duration::from_secs(5);
 
-/// Header of a reply: the member has not published itself since its start.
+/// A header in a probe reply. It means that the member has not yet published its name and client
+/// URLs through Raft since it started.
 pub(crate) const STARTING: &str = "kelson-starting";
 
 /// Receives each reply with the id of its sender, so that other features can read their headers.
@@ -175,7 +176,7 @@ async fn ask(app: App, probes: Arc<Probes>, on_reply: ReplyObserver, member: u64
             }
             probes.record_answer(member, answer.etcd_version, Instant::now());
             // An etcd member sends no probes, and its messages arrive over connections that this
-            // member has opened. Its reply therefore counts as a call.
+            // member has opened. Its reply therefore counts as an incoming probe.
             if answer.kelson_version.is_empty() {
                 probes.record_call(member, Instant::now());
             }
@@ -187,9 +188,10 @@ async fn ask(app: App, probes: Arc<Probes>, on_reply: ReplyObserver, member: u64
             if let Ok(Err(refusal)) = &answer {
                 app.node.check_refusal(member, refusal);
                 let reason = shortened(refusal.message().as_bytes());
-                // A new member replays the cluster's history, in which another member may have had
-                // its address, so a refusal counts only if both members are listed. The list is
-                // read after the reply, because this member may have caught up meanwhile.
+                // A new member replays the cluster's history, in which a former member may have had
+                // the same address. A refusal therefore counts only if both members are in the
+                // member list. The list is read after the reply, because this member may have
+                // caught up meanwhile.
                 let rows = app.reader.members();
                 let is_listed = |id| rows.iter().any(|row| row.id == id);
                 if refusal.code() == Code::FailedPrecondition
@@ -215,8 +217,8 @@ async fn ask(app: App, probes: Arc<Probes>, on_reply: ReplyObserver, member: u64
 }
 
 /// Publishes again that this member runs Kelson, and does the same for Kelson members that are
-/// down. A member whose state was received from an etcd member has neither fact, and would allow an
-/// export into a cluster that expects no etcd member.
+/// down. A member that received its state from an etcd member lacks these records, and would allow
+/// an export into a cluster that expects no etcd member.
 async fn publish_again(app: &App, probes: &Probes) {
     let own = app.node.status().member_id;
     for id in app.reader.members().iter().map(|row| row.id) {

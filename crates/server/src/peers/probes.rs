@@ -12,8 +12,8 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use super::leader_quality::LeaderQuality;
 
-/// How long a member that has never answered does not count as down: after a start, the first
-/// connection may need several attempts.
+/// The grace period before a member that has never answered counts as down. After a start, the
+/// first connection may need several attempts.
 const UNKNOWN_TIME: Duration = Duration::from_secs(1);
 
 /// A running member sends probes at shorter intervals than this.
@@ -25,7 +25,8 @@ pub(crate) struct Probes {
     members: Mutex<BTreeMap<u64, PeerState>>,
     /// Notified when a probe arrives from a member that is not known to be connected.
     pub(super) unexpected_call: Notify,
-    /// Whether this member has published itself since it started. Probe replies report this.
+    /// Whether this member has published its name and client URLs through Raft since it started.
+    /// Probe replies report this.
     pub(crate) has_published: AtomicBool,
     pub(super) leader_quality: Mutex<LeaderQuality>,
 }

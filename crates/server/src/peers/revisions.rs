@@ -11,7 +11,8 @@ use crate::app::App;
 
 /// Longest wait for a hash, for which etcd reads all its keys.
 const HASH_TIMEOUT: Duration = Duration::from_secs(300);
-/// Asks a Kelson member for the chain hash and the fingerprint of its last applied entry.
+/// Asks a Kelson member for its chain hash (the running hash over its applied entries) and the
+/// fingerprint of its state, both as of its last applied entry.
 pub(crate) async fn newest_state(app: &App, member: u64) -> Option<ChainReply> {
     let mut client = SideClient::new(app.node.peer_channel(member));
     let answer =

@@ -48,7 +48,8 @@ pub(crate) enum CheckError {
 
 /// Compares data that was imported from a file with the data of the other members, and raises the
 /// revision after a restore. `compares` is the feature gate CompareWithEtcd. `saved_revision`
-/// resolves to the highest revision in the backup repository, and is awaited only for a raise.
+/// resolves to the highest revision in the backup repository, and is awaited only if the revision
+/// is to be raised.
 pub(crate) async fn check_imported_data(
     migration: &Migration,
     state: &RestoreState,

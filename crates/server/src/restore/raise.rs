@@ -22,8 +22,8 @@ use crate::peers::revisions::newest_state;
 
 /// How long to wait for a member that has not started yet, to find out which program it runs.
 const START_WAIT: Duration = Duration::from_secs(3);
-/// How long a member without a restore marker waits for the raise that another member has
-/// announced.
+/// How long a member without a restore marker file waits for another member to raise the revision,
+/// after that member has announced that it will.
 const RAISE_WAIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -57,8 +57,8 @@ impl Others {
     }
 }
 
-/// Reads the marker file of a restore, and from now on reports the pending raise to the other
-/// members.
+/// Reads the marker file of a restore, and from now on reports to the other members that the
+/// revision has yet to be raised.
 pub(crate) fn announce(app: &App, state: &RestoreState) -> Result<(), OpenError> {
     state.awaits_raise.store(PendingRaise::read(member_dir(app))?.is_some(), Relaxed);
     Ok(())
@@ -117,8 +117,8 @@ async fn propose(app: &App, pending: PendingRaise) -> Result<(), String> {
     outcome.map_err(|error| error.to_string())?.result.map(drop).map_err(|error| error.to_string())
 }
 
-/// Waits for a raise that another member may propose. etcd's restore tools leave no marker file,
-/// but another member of the same restore may have one.
+/// Waits for another member to raise the revision, if one intends to. etcd's restore tools leave no
+/// marker file, but another member of the same restore may have one.
 async fn await_raise_of_others(migration: &Migration) {
     let app = &migration.app;
     let reader = &app.reader;
@@ -132,8 +132,8 @@ async fn await_raise_of_others(migration: &Migration) {
         let wait =
             if others.awaits_raise { RAISE_WAIT } else { START_WAIT * others.has_silent.into() };
         if begun.elapsed() >= wait {
-            // The raise may have been committed before the members replied, so catch up before
-            // serving.
+            // The entry that raises the revision may have been committed before the members
+            // replied, so catch up before serving.
             let _serves_without_leader = app.node.read_barrier().await;
             return;
         }

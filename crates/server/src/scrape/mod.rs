@@ -277,8 +277,9 @@ fn store(families: &mut MetricFamilies, app: &App) {
         "The total size of put kv pairs seen by this member.",
         stats.put_bytes as f64,
     );
-    // etcd always has one open read transaction. Its counterpart here is the pin of the watch hub,
-    // which is released while the hub is idle, so one is added in that case.
+    // etcd always has one open read transaction. Its counterpart here is the pin with which the
+    // watch hub protects revisions from compaction. The hub releases the pin while it is idle, so
+    // the count is increased by one in that case.
     let pins = reader.open_pins() + usize::from(!reader.feed().is_followed());
     families.gauge(
         "etcd_mvcc_db_open_read_transactions",

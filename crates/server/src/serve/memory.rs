@@ -9,22 +9,23 @@ use kelson_config::{Config, memory};
 use kelson_storage::{Options, volume_bytes};
 
 /// Values are cached in memory while they and the keys together take less than this many eighths of
-/// the limit. Unlike the memory that is set aside for a deletion, cached values are in use at the
-/// same time as the memory of queues and clients.
+/// the memory limit. Unlike the memory that is set aside for a deletion, cached values are in use
+/// at the same time as the memory of queues and clients.
 const VALUES_EIGHTHS: u64 = 3;
-/// The memory that heavy work needs even under a small limit. It is taken from the value cache,
-/// because values can be read from disk.
+/// The memory, in bytes, that is left free for heavy work such as state transfers and backups, even
+/// under a small memory limit. It is taken from the value cache, because values can be read from
+/// disk.
 const WORKING_MIN: u64 = 352 << 20;
-/// The value cache always gets at least the limit divided by this number.
+/// The value cache always gets at least 1/`VALUES_PART` of the memory limit.
 const VALUES_PART: u64 = 16;
-/// Each queue and cache of the store gets the memory above `WITHOUT_QUEUES` divided by this number,
-/// and at least `QUEUE_MIN`. Under a small limit, larger queues would not fit once the keys have
+/// Each queue and cache of the store gets `(limit - WITHOUT_QUEUES) / QUEUE_PART` bytes, and at
+/// least `QUEUE_MIN`. Under a small memory limit, larger queues would not fit once the keys have
 /// filled their share.
 const QUEUE_PART: u64 = 16;
 const WITHOUT_QUEUES: u64 = 128 << 20;
 const QUEUE_MIN: u64 = 8 << 20;
-/// The part of the disk for the database, in fifths: a defragmentation needs the same again, and
-/// the log needs some room.
+/// The share of the disk that the default quota gives the database, in fifths. A defragmentation
+/// needs the same again, and the log needs some room.
 const QUOTA_FIFTHS: u64 = 2;
 
 /// The bytes that `--memory-limit` names, or its default on this machine.

@@ -89,8 +89,8 @@ async fn initial_members(config: &Config) -> Result<discovery::InitialMembers, S
     config.cluster_members().map_err(ServeError::Settings)
 }
 
-/// How long a member that is the only voter by its own log waits at the start for other members,
-/// before it leads (see the raft crate's `sole_voter` module). If other members exist and can be
+/// How long a starting member waits for other members before it leads, if its own log names it as
+/// the only voter (see the raft crate's `sole_voter` module). If other members exist and can be
 /// reached, one of them contacts this member within this time, because the timeouts suit the
 /// distance between the members.
 pub(super) fn sole_voter_wait(config: &Config) -> Duration {

@@ -1,4 +1,4 @@
-//! Publishes this member to its cluster.
+//! Publishes this member's name and client URLs to its cluster.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -13,14 +13,14 @@ use super::again::{self, Reason, restart_process};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// False if the process was restarted because of damage and has not set a damaged state aside
+/// False if the process was restarted because of damage and has not moved a damaged store aside
 /// since. Another restart would only loop, whereas a supervisor backs off.
 static MAY_RESTART: AtomicBool = AtomicBool::new(true);
 
 /// The directory of the running member.
 static DATA_DIR: OnceLock<Weak<DataDir>> = OnceLock::new();
 
-/// The number of states that were set aside before this start.
+/// The number of damaged stores that had been moved aside before this start.
 pub(super) struct SetAside(Option<usize>);
 
 impl SetAside {
@@ -49,8 +49,8 @@ pub(super) fn restart_at_damage(data_dir: &Path) -> SetAside {
     SetAside::count(data_dir)
 }
 
-/// Records the member's data directory, and allows restarts again if this start has set a damaged
-/// state aside. Call it once the member has started.
+/// Records the member's data directory, and allows restarts again if this start has moved a damaged
+/// store aside. Call it once the member has started.
 pub(super) fn note_start(node: &Node, data_dir: &Path, before: &SetAside) {
     DATA_DIR.get_or_init(|| node.data_dir().as_ref().map(Arc::downgrade).unwrap_or_default());
     MAY_RESTART.fetch_or(SetAside::count(data_dir).0 > before.0, Ordering::Relaxed);

@@ -47,7 +47,8 @@ use crate::restore::{check_imported_data, raise};
 use crate::space::bootstrap::defragment_at_start;
 use crate::watch::peer_reads;
 
-/// A member that has started on etcd's files reports after this time that it has found no majority.
+/// How long a member that has started on etcd's files waits for a majority before it reports that
+/// there is none.
 const MAJORITY_WAIT: Duration = Duration::from_secs(3);
 
 /// Time for responses to leave their sockets after the last request has ended.
@@ -344,8 +345,8 @@ impl Server {
             let text = "this member serves clients when it finds a majority that runs Kelson, or etcd 3.5 \
                         or later";
             tracing::warn!("{text}; until then, etcd can be started on its data again");
-            // The member reports that it is ready although it still waits for the others.
-            // Otherwise, the service manager would stop it after the start timeout.
+            // The member reports readiness to systemd although it still waits for the other
+            // members. Otherwise, the service manager would stop it after the start timeout.
             notify::log_failure(notify::notify("READY=1"));
             notify::log_failure(notify::notify(&format!("STATUS={text}")));
         }
@@ -411,7 +412,8 @@ impl Server {
             member.tasks.begin_shutdown();
         }
         let backups = member.as_ref().and_then(|member| member.features.backups.as_ref());
-        // Save the changes now, because the next leader may be about to shut down too.
+        // Save the latest changes to the backup repository now, because the next leader may be
+        // about to shut down too.
         OptionFuture::from(backups.map(Backups::save_changes)).await;
         if let Some(member) = &member {
             member.features.app.node.resign().await;

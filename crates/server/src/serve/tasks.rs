@@ -27,10 +27,12 @@ use crate::watch::peer_reads;
 pub(crate) enum Stage {
     /// The member has opened its data and takes part in Raft.
     Running(Option<BackupTasks>),
-    /// The member has caught up and published itself, and is about to serve clients.
+    /// The member has caught up and published its name and client URLs, and is about to serve
+    /// clients.
     Serving {
         watch: WatchTasks,
-        /// Whether the member has published itself with an open rollback window.
+        /// Whether the member's rollback window was open when it published its name and client
+        /// URLs.
         has_open_window: bool,
     },
 }

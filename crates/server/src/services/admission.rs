@@ -175,8 +175,9 @@ impl CallInfo {
 pub(crate) struct LeaderWatch {
     admission: Admission,
     required: bool,
-    /// Whether the stream needs a leader in the member's status, which a stalled disk delays. Lease
-    /// renewals need only a leader from which this member receives messages.
+    /// Whether the stream needs the member's Raft status to name a leader. A stalled disk delays
+    /// updates of that status. Lease renewals do not need it: for them it is enough that this
+    /// member receives messages from a leader.
     needs_disk: bool,
     misses: u32,
 }

@@ -89,8 +89,8 @@ struct Candidate {
     has_won: bool,
 }
 
-/// A transaction that writes the candidate's key. The future is shared because a withdrawal needs
-/// the response, even if the call is canceled before the response arrives.
+/// A transaction that writes the candidate's key. The future is shared because withdrawing
+/// (deleting) the key needs the response, even if the call is canceled before the response arrives.
 type Write = Shared<BoxFuture<'static, Result<TxnResponse, Status>>>;
 
 fn revision_of(answer: &TxnResponse) -> i64 {
@@ -207,9 +207,9 @@ impl Candidate {
         Ok(())
     }
 
-    /// Returns whether the candidate's deleted key was withdrawn by another call: that call wrote
-    /// the key after revision `written`, and the key was deleted before it became the oldest. This
-    /// happens if an earlier call of the same client arrives late.
+    /// Returns whether another call withdrew the candidate's key. That is the case if the other
+    /// call wrote the key after revision `written`, and the key was deleted before it became the
+    /// oldest. This happens if an earlier call of the same client arrives late.
     async fn is_withdrawn(&self, written: i64) -> Result<bool, Status> {
         let key = self.key.clone();
         let create = WatchCreateRequest { key, start_revision: written + 1, ..Default::default() };

@@ -85,8 +85,9 @@ impl Caller {
     ) -> Result<(AlarmResponse, i64), Status> {
         let (mut response, mut revision): (AlarmResponse, i64) =
             response!(self.propose(Op::Alarm(request)).await?, Alarm(response))?;
-        // Clients see both kinds of NOSPACE alarm as one alarm, so a disarm clears both kinds.
-        // Applying the first command has brought this member's alarms up to date.
+        // Clients see the ordinary NOSPACE alarm and the variant that still admits vital Kubernetes
+        // writes as one alarm, so a disarm clears both. Applying the first command has brought this
+        // member's alarms up to date.
         let with_reserve =
             AlarmMember { member_id: request.member_id, alarm: NOSPACE_WITH_RESERVE };
         if request.action == AlarmAction::Deactivate as i32

@@ -209,7 +209,8 @@ async fn observe_one(
     while let Some(responses) = &mut watch {
         let Some(response) = concurrency::next(responses).await? else { return Ok(0) };
         // If the events do not fit into the observer's queue, the watch is closed, because an
-        // unread watch could keep a huge revision from being compacted.
+        // unread watch could delay compaction while it sends a revision whose events are too large
+        // to hold in memory.
         if response.events.len() > observer.capacity() {
             watch = None;
         }

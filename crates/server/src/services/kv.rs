@@ -45,8 +45,8 @@ impl KvService {
         Self { app: app.clone(), admission, quota, read_notices, blocking }
     }
 
-    /// Waits until this member has applied everything that was acknowledged before, unless the
-    /// client accepts older data.
+    /// Waits until this member has applied every write that was acknowledged before this call. A
+    /// serializable read does not wait.
     async fn catch_up(&self, call: &Call, serializable: bool) -> Result<(), Error> {
         if serializable {
             return Ok(());
@@ -112,7 +112,8 @@ impl KvService {
         let (mut response, revision) = answer?;
         permit.recheck()?;
         // A client that finds the single key it asked for is interested only in that key. Such
-        // reads are frequent, so they are not announced to other members.
+        // reads are frequent, so they are not reported to other members for watch progress
+        // notifications.
         let key = (is_list || response.count == 0).then_some(&key[..]);
         if !is_further_page {
             self.read_notices.note(&caller.call, key, revision);

@@ -106,7 +106,8 @@ impl LeaseService {
             }
             // A proposal to revoke an earlier lease with this id may still be applied, and would
             // revoke this lease too. The leader answers the renewal only when no such proposal is
-            // open. By then, this lease either exists or must be granted again.
+            // open. By then, this lease has either survived or been revoked, in which case it must
+            // be granted again.
             if self.lessor.renew(request.id).await? > 0 {
                 return Ok(granted);
             }

@@ -1,6 +1,6 @@
-//! Reads the keys of a listing at the pace at which the client receives them. If the listing delays
-//! a compaction and the memory budget has room, the remaining keys are read at once, regardless of
-//! the client's pace.
+//! Reads the keys of a [`Listing`] (a cursor over a large range) at the pace at which the client
+//! receives them. If the listing delays a compaction and the memory budget has room, the remaining
+//! keys are read at once, regardless of the client's pace.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

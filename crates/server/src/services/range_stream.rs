@@ -84,8 +84,8 @@ pub(super) struct StreamConditions {
 
 /// Reads the next chunk. The memory reservation of the previous chunk is reused, so that a stream
 /// whose client is reading does not queue behind unread streams. If `room` bytes for the largest
-/// possible chunk cannot be reserved, a short chunk is read instead, for which a client that holds
-/// little memory never waits.
+/// possible chunk cannot be reserved, a short chunk is read instead. A client that holds little
+/// memory never waits for a short chunk.
 fn read_chunk(
     call: &Arc<Call>,
     blocking: &BlockingPool,

@@ -26,7 +26,7 @@ pub(super) trait Read: Send + Sync + 'static {
 
     fn is_quick(&self, reader: &Reader) -> bool;
     /// Runs the read. Where possible, rows beyond the first `room` bytes are returned as listings
-    /// instead of being loaded.
+    /// (cursors that are read while the response is sent) instead of being loaded.
     fn run(&self, reader: &Reader, room: usize) -> Result<Answer<Self::Response>, Error>;
     /// Estimates the size of the response.
     fn expected(&self, reader: &Reader, may_list: bool) -> Size;
@@ -225,8 +225,8 @@ fn explained(error: Error) -> Status {
     }
 }
 
-/// Computes the encoded length of a listing. The work is divided into time slices, as sending the
-/// listing is.
+/// Computes the encoded length of the keys that a listing (a cursor over a large range) will
+/// return. The work is divided into time slices, like the sending of those keys.
 async fn measured(
     mut listing: Box<Listing>,
     blocking: &BlockingPool,

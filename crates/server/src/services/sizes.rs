@@ -69,7 +69,8 @@ pub(super) fn of_txn(response: &TxnResponse) -> Size {
     sizes.fold(Size::default(), Size::plus)
 }
 
-/// Whether a range in a transaction names a revision.
+/// Whether any range in a transaction reads at an explicit revision, and so may return historical
+/// rows.
 pub(super) fn reads_old_rows(request: &TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|op| match &op.request {
         Some(Request::RequestRange(range)) => range.revision > 0,

@@ -16,14 +16,14 @@ use super::state::{ENFORCES_RESERVE, Lack, REFUSALS_MAX, Refusal, SpaceState, is
 use crate::app::App;
 use crate::peers::probes::Probes;
 
-/// The alarm ends when the store is below this share of the quota and of the memory for keys. The
-/// margin keeps the alarm from returning at once. Unit: percent.
+/// The alarm ends when the store uses less than this share of both the quota and the memory for
+/// keys. The margin keeps the alarm from returning at once. Unit: percent.
 pub(super) const ROOM_AGAIN: i64 = 90;
 /// The store must have had room for this long before the alarm is cleared. The delay lets a script
 /// see the alarm that it is about to disarm.
 const ROOM_TIME: Duration = Duration::from_secs(10);
 
-/// Keeps this member's alarm current until the future is dropped.
+/// Raises and clears this member's NOSPACE alarm as needed, until the future is dropped.
 pub(crate) async fn run(app: App, state: Arc<SpaceState>, probes: Arc<Probes>) {
     let mut received = state.refusals_received.lock().await;
     let mut refusals = Vec::<Refusal>::new();
@@ -72,9 +72,10 @@ fn is_nearly_full(app: &App) -> bool {
         || app.reader.keys_fill() >= ROOM_AGAIN
 }
 
-/// Whether no member is known to ignore an alarm with a reserve, as etcd and Kelson 0.4.0 do. A
-/// member that has not answered yet does not prevent the reserve: such a member would accept writes
-/// a little longer, but would still apply the log with the same results.
+/// Whether the NOSPACE alarm with a reserve, which still admits vital Kubernetes writes, may be
+/// used. It may not if a member is known to ignore it, as etcd and Kelson 0.4.0 do. A member that
+/// has not answered yet is no obstacle: it might accept writes a little longer, but would still
+/// apply the log with the same results.
 fn allows_reserve(app: &App, probes: &Probes) -> bool {
     let is_old = |id| probes.version(id).is_some() && probes.header(id, ENFORCES_RESERVE).is_none();
     !app.node.is_mixed() && !app.reader.members().iter().any(|member| is_old(member.id))
@@ -104,9 +105,9 @@ async fn carry_out(app: &App, causes: &mut Causes, facts: Facts) -> Result<(), P
 }
 
 /// Clears the alarms that their members cannot clear: those of removed members, NOSPACE alarms from
-/// before a restore, and alarms with a reserve while some member may not support them. If the cause
-/// remains, a member raises its own alarm. An alarm that an operator has raised for another id
-/// stays, as in etcd.
+/// before a restore, and alarms with a reserve (which still admit vital Kubernetes writes) while
+/// some member may not support them. If the cause remains, a member raises its own alarm. An alarm
+/// that an operator has raised for another id stays, as in etcd.
 async fn clear_orphans(app: &App, stored: &[AlarmMember], allows_reserve: bool) {
     let reader = &app.reader;
     for alarm in stored.iter().filter(|alarm| alarm.member_id != app.node.ids().1) {

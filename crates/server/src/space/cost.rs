@@ -10,11 +10,11 @@ pub(super) const KEY_OVERHEAD: usize = 256;
 /// The cost of granting a lease.
 pub(crate) const LEASE_COST: Cost = Cost { bytes: 64, memory: 640, kept: 0 };
 
-/// The number of copies in memory of a value that a put with `ignore_value` keeps: the old row, the
-/// new row, and two in the checkpoint.
+/// How many copies of the retained value are in memory after a put with `ignore_value`: the old
+/// row, the new row, and two in the checkpoint.
 const KEPT_COPIES: i64 = 4;
 
-/// The most that a request adds. Unit: bytes.
+/// The most that a request can add to the database and to memory. Unit: bytes.
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
 pub(crate) struct Cost {
     /// The growth of the database, as etcd counts it.

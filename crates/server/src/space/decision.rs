@@ -5,7 +5,8 @@ use kelson_api::etcdserverpb::AlarmType;
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_storage::NOSPACE_WITH_RESERVE;
 
-/// The stored type of etcd's NOSPACE alarm, under which every write is refused when it is applied.
+/// The stored type of the ordinary ("strict") NOSPACE alarm, as in etcd. While it is active, every
+/// write is refused when it is applied.
 pub(super) const NOSPACE_STRICT: i32 = AlarmType::Nospace as i32;
 
 /// The inputs of the decision.
@@ -17,22 +18,24 @@ pub(super) struct Facts {
     pub(super) has_room: bool,
     /// The disks of too many voters are full.
     pub(super) are_disks_full: bool,
-    /// Every member enforces an alarm with a reserve.
+    /// Every member supports [`NOSPACE_WITH_RESERVE`], the alarm that refuses all writes except
+    /// vital Kubernetes writes.
     pub(super) allows_reserve: bool,
-    /// This member's alarm of etcd's kind is active.
+    /// This member's ordinary NOSPACE alarm, which refuses all writes, is active.
     pub(super) has_strict_alarm: bool,
-    /// This member's alarm with a reserve is active.
+    /// This member's [`NOSPACE_WITH_RESERVE`] alarm, which still admits vital Kubernetes writes, is
+    /// active.
     pub(super) has_reserve_alarm: bool,
 }
 
 /// The state that one decision passes on to the next. It is needed because the log does not record
-/// who has raised an alarm of etcd's kind, or why.
+/// who has raised an ordinary NOSPACE alarm (the kind that refuses all writes), or why.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Causes {
     /// The quota or the memory limit has raised the alarm, and there is no room yet.
     is_store_full: bool,
-    /// This member has proposed its alarm of etcd's kind, and must clear it. An alarm that a client
-    /// has raised is not cleared.
+    /// This member has itself proposed its ordinary NOSPACE alarm, which refuses all writes, and
+    /// must therefore clear it. An alarm that a client has raised is not cleared.
     owns_strict_alarm: bool,
 }
 
@@ -54,9 +57,9 @@ impl Causes {
             facts.are_disks_full || self.is_store_full && !facts.allows_reserve;
         self.owns_strict_alarm |=
             if facts.has_strict_alarm { facts.is_write_refused } else { needs_strict_alarm };
-        // Alarms are raised first, so that a change of the kind leaves no time without an alarm. An
-        // owned alarm is cleared even if it is not active, because a proposal that has timed out
-        // may still be applied.
+        // Alarms are raised before others are cleared, so that a switch between the two kinds
+        // leaves no time without an alarm. An alarm that this member proposed is cleared even if it
+        // is not active, because a proposal that has timed out may still be applied.
         let changes = [
             (needs_strict_alarm && !facts.has_strict_alarm, AlarmAction::Activate, NOSPACE_STRICT),
             (

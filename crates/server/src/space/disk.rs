@@ -28,7 +28,7 @@ pub(super) const ROOM_AGAIN: u64 = 6 << 20;
 /// The results of the checks so far.
 #[derive(Default)]
 pub(super) struct DiskWatch {
-    /// Whether this member's own disk was full at the last check.
+    /// Whether this member's own disk was full at the previous check.
     is_short: bool,
     /// When this member, as the leader, last asked the other voters for their free space.
     last_survey: Option<Instant>,
@@ -79,8 +79,8 @@ impl DiskWatch {
     }
 }
 
-/// Whether the log cannot grow, or the free space has fallen below the reserve by more than a
-/// quarter of the reserve's base size.
+/// Whether the log cannot grow, or the disk's reserve (the space kept free for deletions and
+/// compactions) is short by more than a quarter of its base size.
 fn is_reserve_at_risk(app: &App) -> bool {
     let Some(space) = app.reader.disk_space() else { return false };
     let base = DiskSpace::of(&space.dir).map_or(0, |base| base.wanted_bytes);

@@ -24,9 +24,10 @@ struct Answers {
     silent_since: Option<(Instant, u64)>,
 }
 
-/// The free disk space of the voters beyond their reserves. Unit: bytes.
+/// The free disk space of the voters beyond the reserves that they keep for deletions and
+/// compactions. Unit: bytes.
 pub(crate) struct Rooms {
-    /// The free space that every member of some quorum has.
+    /// The largest amount of free space that a quorum of voters each have.
     pub(crate) quorum: u64,
     /// The smallest free space that any voter has reported.
     least_reported: u64,

@@ -19,8 +19,8 @@ use crate::app::App;
 /// a defragmentation.
 const DISK_COPIES: u64 = 3;
 
-/// Writes may use the measured room divided by `CREDIT_PART`, for at most `CREDIT_TIME`, before the
-/// room is measured again.
+/// After the free room is measured, writes may use 1/`CREDIT_PART` of it, for at most
+/// `CREDIT_TIME`, before it is measured again.
 const CREDIT_PART: i64 = 8;
 const CREDIT_TIME: Duration = Duration::from_millis(100);
 
@@ -70,7 +70,8 @@ impl Quota {
     }
 
     /// Admits a write of this cost from the connection `flow`. `is_vital` is called only if the
-    /// store is full, and returns whether the write may use the reserve.
+    /// store is full, and returns whether Kubernetes needs the write to stay alive, in which case
+    /// it may use the reserve beyond the quota.
     ///
     /// # Errors
     /// `NoSpace` if the write does not fit, or the reason why the alarm could not be raised.

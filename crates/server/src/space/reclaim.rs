@@ -16,20 +16,21 @@ use crate::app::App;
 
 /// Time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// From this share of the quota on, the member warns, and rewrites files to free space. Unit:
-/// percent.
+/// When the store reaches this share of the quota, the member warns, and defragments to free space.
+/// Unit: percent.
 const NEARLY_FULL: i64 = 80;
-/// Files are rewritten if this share of the quota was freed since the last rewrite. Unit: percent.
+/// The store is defragmented if this share of the quota was freed since the previous
+/// defragmentation. Unit: percent.
 const FREED: i64 = 5;
-/// Without an alarm, files are rewritten after at least this many checks, which is an hour: the
-/// database reuses freed space anyway.
+/// The minimum number of checks between two defragmentations while there is no NOSPACE alarm. This
+/// amounts to an hour: the database reuses freed space anyway.
 const REWRITE_CHECKS: u32 = 720;
-/// After a rewrite, the next attempt waits this many times as long as the rewrite took, even if the
-/// conditions improve. Compactions wait for a rewrite, and a script may request many small
-/// compactions.
+/// After a defragmentation, the next attempt waits this many times as long as the defragmentation
+/// took, even if the conditions improve. Compactions wait for a defragmentation, and a script may
+/// request many small compactions.
 const COOLDOWN_FACTOR: u32 = 3;
-/// A rewrite that failed for lack of disk space is retried once this much more space is free. Unit:
-/// bytes.
+/// A defragmentation that failed for lack of disk space is retried once this much more space is
+/// free. Unit: bytes.
 const MORE_ROOM: u64 = 1 << 20;
 
 /// Checks the store until the future is dropped.
@@ -102,8 +103,9 @@ async fn wait_for_others(app: &App, state: &SpaceState) {
     }
 }
 
-/// The conditions that determine whether a rewrite would free space now. Deleted data is removed
-/// from the files later than from the count of bytes in use, and much later while a backup runs.
+/// The conditions that determine whether a defragmentation would free space now. Deleted data is
+/// removed from the files later than from the count of bytes in use, and much later while a backup
+/// runs.
 #[derive(Clone, Copy)]
 struct Conditions {
     /// Whether compacted rows are still on disk.
@@ -125,25 +127,26 @@ impl Conditions {
     }
 }
 
-/// The state that the task keeps between checks, to decide when to warn and when to rewrite the
-/// files.
+/// The state that the task keeps between checks, to decide when to warn and when to defragment.
 struct Space {
     /// The quota, where 0 or less means no quota. Unit: bytes.
     quota: i64,
     has_warned: bool,
-    /// The largest amount of data since files were last rewritten. Unit: bytes.
+    /// The peak size of the data in use since the previous defragmentation. Unit: bytes.
     most_in_use: i64,
-    /// Number of checks until files may be rewritten without an alarm.
+    /// The number of checks until the store may be defragmented without a NOSPACE alarm.
     rewrite_pause: u32,
-    /// The last finished compaction when the files were last rewritten during the current alarm.
+    /// The revision of the newest finished compaction, as of the latest defragmentation during the
+    /// current NOSPACE alarm. `None` if there was no such defragmentation.
     tried: Option<i64>,
-    /// The free disk space after the last rewrite, if that rewrite failed for lack of space. Unit:
-    /// bytes.
+    /// The free disk space after the previous defragmentation, if it failed for lack of space.
+    /// Unit: bytes.
     too_little: Option<u64>,
-    /// The last finished compaction at the last rewrite for a full disk or full memory, and the
-    /// largest amount of data from that rewrite on.
+    /// Describes the latest defragmentation that was run because the disk or the memory was full:
+    /// the revision of the newest finished compaction at that time, and the peak bytes in use
+    /// since.
     relieved: (i64, i64),
-    /// The number of checks until improved conditions may trigger another rewrite.
+    /// The number of checks until improved conditions may trigger another defragmentation.
     cooldown: u32,
     /// The revision of the last finished compaction, as of the previous check.
     finished_compaction: i64,
@@ -175,7 +178,7 @@ impl Space {
         is_nearly_full && !had_warned
     }
 
-    /// Whether rewriting the files may help: data was deleted, and the files are large.
+    /// Whether a defragmentation may help: data was deleted, and the files are large.
     fn should_rewrite(
         &mut self,
         total: i64,
@@ -186,12 +189,13 @@ impl Space {
         self.most_in_use = self.most_in_use.max(in_use);
         self.rewrite_pause = self.rewrite_pause.saturating_sub(1);
         self.cooldown = self.cooldown.saturating_sub(1);
-        // On a busy member, the next compaction may always come before the last one has finished.
+        // On a busy member, the next compaction may always come before the previous one has
+        // finished.
         let before =
             std::mem::replace(&mut self.finished_compaction, conditions.finished_compaction);
         let have_rows_left = !conditions.is_removing || conditions.finished_compaction != before;
-        // A copy that fills the disk would cause writes to be refused. That is acceptable only
-        // during an alarm, which refuses writes anyway.
+        // A defragmentation copies the data, and a copy that fills the disk would cause writes to
+        // be refused. That is acceptable only during an alarm, which refuses writes anyway.
         let copy = if conditions.is_removing { total } else { total.min(in_use) };
         let is_harmless = copy.unsigned_abs() <= conditions.usable_bytes;
         let is_due = self.rewrite_pause == 0 && have_rows_left && is_harmless;
@@ -216,8 +220,9 @@ impl Space {
         true
     }
 
-    /// Whether rewriting the files may relieve a full disk or memory, whatever the quota is. sled
-    /// gives back neither the space nor the leaves of removed rows by itself.
+    /// Whether a defragmentation may relieve a full disk or full memory, whatever the quota is. The
+    /// storage engine sled does not by itself release the disk space or the in-memory tree leaves
+    /// of removed rows.
     fn should_relieve(&mut self, in_use: i64, has_alarm: bool, conditions: Conditions) -> bool {
         let (compaction, most_in_use) = &mut self.relieved;
         *most_in_use = in_use.max(*most_in_use);

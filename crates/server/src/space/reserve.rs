@@ -13,20 +13,21 @@ use parking_lot::Mutex;
 use super::cost::Cost;
 use crate::app::App;
 
-/// One connection may spend the quota divided by `QUOTA_FRACTION`, and at least `BYTES_MIN`. 5,000
-/// Kubernetes nodes write about 250 MB of Leases in ten minutes, and kube-apiserver compacts each
-/// revision within that time.
+/// One connection may write 1/`QUOTA_FRACTION` of the quota into the reserve, and at least
+/// `BYTES_MIN` bytes. 5,000 Kubernetes nodes write about 250 MB of Leases in ten minutes, and
+/// kube-apiserver compacts each revision within that time.
 const QUOTA_FRACTION: usize = 10;
 const BYTES_MIN: usize = 16 << 20;
 /// The reserve admits no more writes once the keys fill this share of their memory. Unit: percent.
 const KEYS_FILL_MAX: i64 = 105;
 
-/// Whether this put may use the reserve.
+/// Whether Kubernetes needs this put to stay alive, so that it may use the reserve beyond the
+/// quota.
 pub(crate) fn is_vital_put(put: &PutRequest) -> bool {
     !put.ignore_value && is_vital_write(&put.key, &put.value)
 }
 
-/// Whether every put in both branches of a transaction may use the reserve.
+/// Whether every put in both branches of a transaction may use the reserve beyond the quota.
 pub(crate) fn is_vital_txn(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
         Some(Request::RequestPut(put)) => is_vital_put(put),
@@ -35,12 +36,13 @@ pub(crate) fn is_vital_txn(txn: &TxnRequest) -> bool {
     })
 }
 
-/// The bytes that this member's clients have spent during the current alarm.
+/// The bytes that this member's clients have written into the reserve beyond the quota during the
+/// current NOSPACE alarm.
 #[derive(Default)]
 struct Spending {
-    /// The size of the data when the spending began.
+    /// The size of the store's data when the reserve was first used during this alarm. Unit: bytes.
     initial_bytes: i64,
-    /// The last compaction for which the spending was refunded.
+    /// The revision of the latest compaction whose freed space was credited back to the reserve.
     compaction: i64,
     total: usize,
     by_connection: HashMap<Flow, usize>,
@@ -62,7 +64,8 @@ impl Spending {
         is_admitted
     }
 
-    /// After a compaction, only the growth that the compaction has not removed still counts.
+    /// After a compaction, credits the freed space back to the reserve: only the growth of the data
+    /// since `initial_bytes` still counts as spent.
     fn refund(&mut self, compaction: i64, data_bytes: i64) {
         if compaction != self.compaction {
             let growth = usize::try_from(data_bytes - self.initial_bytes).unwrap_or(0);
@@ -79,8 +82,8 @@ impl Spending {
 pub(super) struct Reserve(Mutex<Option<Spending>>);
 
 impl Reserve {
-    /// Charges the cost of a vital write to the reserve. Returns false if the connection may use no
-    /// more of the reserve.
+    /// Charges the cost of a vital write (one that keeps Kubernetes alive) to the reserve. Returns
+    /// false if the connection may use no more of the reserve.
     pub(super) fn spend(&self, app: &App, flow: Flow, cost: Cost) -> bool {
         if app.reader.keys_fill() >= KEYS_FILL_MAX {
             return false;

@@ -15,9 +15,11 @@ use crate::app::App;
 /// A header in the reply to the `Chain` RPC: the member is running an automatic defragmentation, or
 /// waits for its turn.
 pub(super) const DEFRAGMENTING: &str = "kelson-defragmenting";
-/// A header in the reply to a probe: the member enforces a NOSPACE alarm with a reserve.
+/// A header in the reply to a probe: the member supports the NOSPACE alarm with a reserve, which
+/// refuses all writes except vital Kubernetes writes.
 pub(super) const ENFORCES_RESERVE: &str = "kelson-space-reserve";
-/// The maximum number of queued refusals. Further writes wait for room in the queue.
+/// The maximum number of refused writes that are queued for the alarm task. Further writes wait for
+/// room in the queue.
 pub(super) const REFUSALS_MAX: usize = 1024;
 
 /// The limit that a write does not fit into.
@@ -69,8 +71,8 @@ impl SpaceState {
     }
 
     /// Makes the alarm task responsible for an alarm that an earlier run has left, whose cause is
-    /// unknown. Call it after the member has published itself: until then, its log may lack an
-    /// alarm that it has proposed.
+    /// unknown. Call it after the member has published its name and client URLs through Raft: until
+    /// then, its log may lack an alarm that it has proposed.
     pub(crate) async fn adopt_earlier_alarm(&self, app: &App) {
         if is_raised(app) {
             let _task_retries = self.report(Lack::Store).await;
@@ -83,14 +85,14 @@ impl SpaceState {
         Ok(result.await.map_err(|_| Error::Stopped)??)
     }
 
-    /// Adds this feature's header to a reply to the `Chain` RPC.
+    /// Adds the [`DEFRAGMENTING`] header to a reply to the `Chain` RPC, if it applies.
     pub(crate) fn write_chain_headers(&self, headers: &mut MetadataMap) {
         if self.is_defragmenting.load(Ordering::SeqCst) {
             headers.insert(DEFRAGMENTING, 1_u32.into());
         }
     }
 
-    /// Adds this feature's header to the reply to a probe.
+    /// Adds the [`ENFORCES_RESERVE`] header to the reply to a probe.
     pub(crate) fn write_probe_headers(headers: &mut MetadataMap) {
         headers.insert(ENFORCES_RESERVE, 1_u32.into());
     }

@@ -1,5 +1,6 @@
-//! Sends a huge revision, which is too large for a queue or a history slice, to one watcher. The
-//! events are read from the store in batches, as fast as the client reads them.
+//! Sends a huge revision to one watcher. A revision is called huge if its events are too large to
+//! hold in memory, in a queue or in one read of history. The events are read from the store in
+//! batches, as fast as the client reads them.
 
 use std::sync::Arc;
 

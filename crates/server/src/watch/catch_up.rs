@@ -1,4 +1,5 @@
-//! Reads a slice of history for the lagging watchers of one stream.
+//! Reads a slice of history (a bounded run of consecutive revisions) for the lagging watchers of
+//! one stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -115,14 +116,15 @@ fn attempt<S: WatchSource>(
     let compacted = source.compacted();
     let wanted = changes.batches.iter().flat_map(|revised| {
         let events = revised.events.iter();
-        // This many events are enough to detect that a revision is huge.
+        // This many events are enough to detect that a revision has too many events to hold in
+        // memory.
         events
             .filter_map(|event| Some((event, wants_prev_kv(&event.kv.key, event.kv.mod_revision)?)))
             .take(huge_bytes / memory(1, 0) + 1)
     });
     for (event, wants) in wanted {
-        // A compacted previous pair may still be in memory. It is left out, because all members
-        // must send the same events.
+        // A compacted previous key-value pair may still be in memory. It is left out, because all
+        // members must send the same events.
         let wants = wants && event.kv.mod_revision > compacted;
         if wants && event.lacks_prev_kv() {
             incomplete.push(events.len());
@@ -176,7 +178,7 @@ fn merged(interests: &[Interest]) -> (Vec<KeyRange>, IntervalIndex<(i64, bool)>)
 }
 
 /// Returns the number and the size of the events that go into one slice. The slice ends with the
-/// revision that fills it, or before a huge revision.
+/// revision that fills it, or before a revision whose events are too large to hold in memory.
 fn fitting(
     events: &[FeedEvent],
     sizes: &[usize],

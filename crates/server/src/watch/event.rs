@@ -27,18 +27,20 @@ const RUN: usize = 256;
 /// keys are found by binary search.
 const UNSORTED_MAX: usize = 16;
 
-/// A pending read of the previous key-value pairs that the feed lacks. The result is keyed by the
-/// index of the event.
+/// A pending read of the previous key-value pairs that the feed of recent revisions lacks. The
+/// result is keyed by the index of the event.
 pub(super) type Completion = Shared<BoxFuture<'static, Result<Arc<IdMap<KeyValue>>, Error>>>;
 
-/// A huge revision whose events have not been read from the store yet, queued for one stream.
+/// A placeholder in one stream's queue for a revision whose events are too large to hold in memory.
+/// The events have not been read from the store yet.
 pub(super) struct Unread {
     pub(super) batches: BatchedRevision,
     /// While this handle exists, the stream's gauges show that the stream delays compactions.
     _pinned: Arc<i64>,
 }
 
-/// A function that returns the batches in which one watcher receives a huge revision. It may block.
+/// A function that divides one watcher's events into batches, for a revision whose events are too
+/// large to hold in memory. It may block.
 pub type BatchedRevision =
     Arc<dyn Fn(&EventSelection) -> Result<Vec<EventBatch>, Error> + Send + Sync>;
 
@@ -46,7 +48,7 @@ pub type BatchedRevision =
 /// immutable and cheap to share.
 pub struct SharedRevision {
     revised: Arc<RevisionEvents>,
-    /// The cached encodings: one for each event, followed by one for each run of events.
+    /// The cached encodings: one for each event, followed by one for each run of [`RUN`] events.
     encoded: Arc<[Encoded]>,
     by_key: OnceLock<Box<[u32]>>,
     was_searched: AtomicBool,
@@ -55,7 +57,8 @@ pub struct SharedRevision {
     /// with `prev_kv`.
     pub(super) completion: Option<Completion>,
     pub(super) reservation: Option<Reservation>,
-    /// Set instead of the events for a huge revision, which is read while it is sent.
+    /// Set instead of the events if they are too large to hold in memory. They are then read from
+    /// the store while they are sent.
     pub(super) unread: Option<Unread>,
 }
 
@@ -96,11 +99,11 @@ impl SharedRevision {
         }
     }
 
-    /// Creates a placeholder for a huge revision, which each watcher of one stream reads from the
-    /// store while it is sent.
+    /// Creates a placeholder for a revision whose events are too large to hold in memory. Each
+    /// watcher of the stream reads the events from the store while they are sent.
     pub(super) fn unread(revision: i64, batches: BatchedRevision, gauges: &WatchGauges) -> Self {
-        // A stream may have several huge revisions in its queue. The gauge shows the oldest of them
-        // until the last has been sent.
+        // A stream may have several such placeholders in its queue. The gauge shows the oldest of
+        // them until the last has been sent.
         let mut shown = gauges.pinned.lock();
         let older = shown.upgrade().filter(|pinned| **pinned < revision);
         let pinned = older.unwrap_or_else(|| Arc::new(revision - 1));
@@ -109,7 +112,7 @@ impl SharedRevision {
         Self { unread, ..Self::new(Arc::new(RevisionEvents { revision, events: Vec::new() })) }
     }
 
-    /// The revision up to which these events are complete for their watchers. No event has a later
+    /// The revision up to which this value holds every event for its watchers. No event has a later
     /// revision.
     pub(crate) fn revision(&self) -> i64 {
         self.revised.revision
@@ -194,7 +197,8 @@ impl SharedRevision {
     }
 }
 
-/// Returns the number of runs in `events` events. A single event at the end does not form a run.
+/// Returns how many runs of up to [`RUN`] events there are in `events` events. A single event at
+/// the end does not form a run.
 fn runs(events: usize) -> usize {
     events.saturating_sub(1).div_ceil(RUN)
 }

@@ -1,8 +1,9 @@
 //! The hub: one task that follows the feed of applied revisions and routes each revision to the
 //! streams that watch it. The hub owns the live watchers and the revision up to which all of them
 //! were served. It never waits for a stream: a watcher leaves the hub at the first event for which
-//! its stream's queue has no room. A huge revision takes no room in a queue, because its watchers
-//! read it from the store while they send it.
+//! its stream's queue has no room. A huge revision (one whose events are too large to hold in
+//! memory) takes no room in a queue, because its watchers read it from the store while they send
+//! it.
 //!
 //! A stream receives everything from the hub through one ordered queue, so a progress response
 //! cannot overtake an event.
@@ -43,7 +44,7 @@ pub struct Hub<S> {
     inbox: mpsc::UnboundedReceiver<(StreamId, HubRequest)>,
     /// The revision up to which the hub has routed all events.
     position: i64,
-    /// Keeps compactions from removing what is not routed yet.
+    /// Keeps compactions from removing the revisions that the hub has not routed yet.
     pin: Option<RevisionPin>,
     router: Router,
     listeners: Listeners,
@@ -171,8 +172,8 @@ impl<S: WatchSource> Hub<S> {
         }
     }
 
-    /// Sends a progress notification to the watchers whose clients have read a revision that the
-    /// hub has now reached.
+    /// Sends a progress notification to each watcher whose client has made a read, once the hub has
+    /// routed all events up to the revision of that read.
     fn notify_listeners(&mut self) {
         for group in
             self.listeners.take_due(self.position).chunk_by(|left, right| left.0 == right.0)
@@ -274,8 +275,9 @@ impl<S: WatchSource> Hub<S> {
     }
 
     /// Reads the next revisions from the store when the feed lacks them, which happens after a
-    /// snapshot or a huge revision. One read serves all watchers. Returns the last revision that
-    /// was read and the events that remain to be routed, or `None` if the read fails.
+    /// snapshot or after a revision whose events are too large to hold in memory. One read serves
+    /// all watchers. Returns the last revision that was read and the events that remain to be
+    /// routed, or `None` if the read fails.
     async fn read_history(&mut self) -> Option<(i64, Vec<Arc<RevisionEvents>>)> {
         let source = self.source.clone();
         let router = std::mem::take(&mut self.router);
@@ -293,8 +295,8 @@ impl<S: WatchSource> Hub<S> {
         Some((from, Vec::new()))
     }
 
-    /// Passes a huge revision to the watchers whose ranges it has changed, without reading its
-    /// events.
+    /// Queues a placeholder for a revision whose events are too large to hold in memory, without
+    /// reading the events. Only watchers whose ranges the revision has changed receive it.
     async fn route_unread(&self, revision: i64) -> Option<()> {
         let batches = self.source.pinned_batches(revision).ok()?;
         let interests = self.streams.values().flat_map(|it| it.watchers.values());
@@ -305,8 +307,8 @@ impl<S: WatchSource> Hub<S> {
             ranges
         };
         let changed = self.readers.run(find).await.ok()?;
-        // The queue limit is ignored here. Each huge revision takes a long time to write, so these
-        // placeholders cannot use much memory even in a full queue.
+        // The queue limit is ignored here. Each revision of this size takes a long time to write,
+        // so these placeholders cannot use much memory even in a full queue.
         for Subscriber { queue, watchers, .. } in self.streams.values() {
             let own = watchers.values().filter(|it| it.next <= revision);
             let own = own.filter(|it| changed.contains(&it.range));

@@ -1,5 +1,6 @@
-//! The hub's table of the live watchers that receive progress notifications, and of the reads for
-//! which no notification has been sent yet.
+//! The hub's table of the live watchers that receive progress notifications, and of the clients' KV
+//! reads that still await such a notification. A read and a watcher match if they have the same
+//! [`Topic`]: the same connection or the same start key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,21 +13,22 @@ use super::read_notices::{Notice, READS_MAX, Topic};
 use super::watchers::Interest;
 use super::{StreamId, WatcherKey};
 
-/// After the watchers of a topic were notified, the topic pauses for this long per watcher. This
-/// limits a topic to 10,000 notifications a second, however many reads and watchers it has, and
-/// delays no other topic.
+/// After the watchers of a [`Topic`] were notified, further notifications for that topic pause for
+/// this long per watcher. This limits a topic to 10,000 notifications a second, however many reads
+/// and watchers it has, and delays no other topic.
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(100);
 
 type Listener = (StreamId, WatcherKey);
 
-/// The lowest and the highest revision of a topic's reads that still await a notification. If only
-/// the highest were kept, a member that always lags a little would never send a notification.
+/// The lowest and the highest revision among the clients' reads of one [`Topic`] that still await a
+/// progress notification. If only the highest were kept, a member that always lags a little would
+/// never send a notification.
 struct PendingReads {
     lowest: i64,
     highest: i64,
 }
 
-/// The watchers of one topic.
+/// The watchers that are notified after a client's read of one [`Topic`].
 struct Audience {
     listeners: BTreeSet<Listener>,
     paused_until: Instant,
@@ -36,12 +38,14 @@ struct Audience {
 pub(super) struct Listeners {
     by_topic: BTreeMap<Topic, Audience>,
     topics: BTreeMap<Listener, [Topic; 2]>,
-    /// The reads that await a notification. Every topic here is also in `by_topic`.
+    /// The clients' KV reads that await a progress notification. Every topic here is also in
+    /// `by_topic`.
     pending: BTreeMap<Topic, PendingReads>,
     /// The earliest end of a pause that delays a notification.
     next_due: Option<Instant>,
     pub(super) notices: Option<mpsc::Receiver<Notice>>,
-    /// The notices that were received from `notices` and have not been processed yet.
+    /// The notices of clients' reads that were received from `notices` and have not been processed
+    /// yet.
     arrived: Vec<Notice>,
 }
 
@@ -82,8 +86,9 @@ impl Listeners {
         }
     }
 
-    /// Returns the sorted watchers that are due for a notification, because the hub's `position`
-    /// has reached a read of their topic.
+    /// Returns, sorted, the watchers that are due for a progress notification. A watcher is due
+    /// once the hub's `position` has reached the revision of a client's read with the same
+    /// [`Topic`].
     pub(super) fn take_due(&mut self, position: i64) -> Vec<Listener> {
         while let Some((topic, revision)) = self.arrived.pop() {
             self.note_read(topic, revision);
@@ -111,9 +116,9 @@ impl Listeners {
         due
     }
 
-    /// Waits for new reads, or for the end of a pause that delays a notification. The reads are
-    /// processed only by [`Self::take_due`], so that the hub can first add the watchers that were
-    /// created before those reads. This method is cancel safe.
+    /// Waits for notices of new client reads, or for the end of a pause that delays a notification.
+    /// The reads are processed only by [`Self::take_due`], so that the hub can first add the
+    /// watchers that were created before those reads. This method is cancel safe.
     pub(super) async fn changed(&mut self) {
         let Some(notices) = &mut self.notices else { return std::future::pending().await };
         tokio::select! {

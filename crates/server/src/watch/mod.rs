@@ -48,8 +48,8 @@ use std::hash::{BuildHasherDefault, Hasher};
 /// Limits of queues and reads. Tests use tiny ones.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
-    /// The maximum number of deliveries in the queue of one stream. The watchers of any further
-    /// delivery leave the hub.
+    /// The maximum number of deliveries in the queue of one stream. If a further delivery does not
+    /// fit, its watchers leave the hub and read history to catch up.
     pub queue_len: usize,
     /// The maximum size of the events in the queue of one stream. Watchers whose events do not fit
     /// leave the hub. All streams that have a revision queued share its memory. Small deliveries
@@ -90,10 +90,10 @@ type StreamId = u64;
 /// Identifies a watcher within its stream. Unlike the client's watch id, it is never reused.
 type WatcherKey = u64;
 
-/// A map whose keys are counted up by the server, so clients cannot cause collisions.
+/// A map whose keys come from a counter in the server, so clients cannot cause hash collisions.
 type IdMap<V> = HashMap<u64, V, BuildHasherDefault<CountedIdHasher>>;
 
-/// Hashes counted ids with one multiplication.
+/// Hashes ids that come from a counter, with one multiplication.
 #[derive(Default)]
 struct CountedIdHasher(u64);
 

@@ -17,7 +17,8 @@ use tonic::{Request, Response, Status};
 use super::read_notices::{READS_MAX, ReadNotices};
 use crate::app::App;
 
-/// The pause after forwarding reads, during which further reads are batched.
+/// The pause after forwarding clients' reads to other members, during which further reads are
+/// batched.
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// The pause after a call to a member that has no watcher with `progress_notify`.

@@ -19,10 +19,11 @@ use tokio::sync::mpsc;
 use crate::clients::budget::ConnectionBudget;
 use crate::clients::call::Call;
 
-/// The maximum number of reads in a queue.
+/// The maximum number of clients' reads that are queued for the watch hub or for another member.
 pub(crate) const READS_MAX: usize = 1024;
 
-/// A property by which a read is matched with the watchers of the same client.
+/// A property by which a client's KV read is matched with the same client's watchers, which then
+/// get a progress notification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Topic {
     Connection(usize),
@@ -56,7 +57,8 @@ pub(crate) fn is_further_page(RangeRequest { key, range_end, .. }: &RangeRequest
     matches!(inside, Some([first, _, ..]) if first.checked_add(1) == Some(*last))
 }
 
-/// The topic of a read, and its revision, which this member may not have applied yet.
+/// The [`Topic`] of a client's KV read, and the revision that was read. This member may not have
+/// applied that revision yet.
 pub(crate) type Notice = (Topic, i64);
 
 #[derive(Default)]

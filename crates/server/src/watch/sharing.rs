@@ -17,8 +17,8 @@ use crate::clients::blocking::BlockingPool;
 use crate::clients::budget::{CHUNK, ConnectionBudget, Use};
 use crate::clients::job::Job;
 
-/// A part of a revision is copied only if the copy is smaller than half of the revision, with this
-/// margin. Unit: bytes.
+/// A part of a revision is copied only if the whole revision exceeds twice the size of the copy by
+/// more than this margin. Unit: bytes.
 const SAVED_MIN: usize = 4096;
 /// The maximum number of events in a part that the hub copies, because all other streams wait
 /// during the copy.
@@ -28,7 +28,7 @@ const COPIED_MAX: usize = 1024;
 #[derive(Clone)]
 pub(super) struct Counted {
     pub(super) events: Arc<SharedRevision>,
-    /// The size of the events, including the previous pairs that are still being read.
+    /// The size of the events, including the previous key-value pairs that are still being read.
     pub(super) bytes: usize,
     /// Whether the budget has room for the events. If not, they may be queued only if they are no
     /// larger than a [`CHUNK`].
@@ -125,8 +125,8 @@ impl<'a, S: WatchSource> Sharing<'a, S> {
         Some(part)
     }
 
-    /// Charges the events to the budget, and starts reading the previous pairs that they lack
-    /// before a compaction can remove those pairs.
+    /// Charges the events to the budget, and starts reading the previous key-value pairs that they
+    /// lack before a compaction can remove those pairs.
     fn count(&self, revised: Arc<RevisionEvents>, incomplete: &[usize]) -> Counted {
         let changes =
             incomplete.iter().map(|at| (revised.events[*at].kv.key.clone(), revised.revision));

@@ -1,5 +1,6 @@
-//! The slices of history that were read last. After the loss of a member, many clients resume the
-//! same watch at the same revision, and one read and one encoding serve them all.
+//! A cache of the most recently read slices of history (runs of consecutive revisions). After the
+//! loss of a member, many clients resume the same watch at the same revision, and one read and one
+//! encoding serve them all.
 
 use std::collections::VecDeque;
 
@@ -13,8 +14,8 @@ use super::{KeyRange, SharedRevision};
 const EVENTS_MIN: usize = 64;
 /// The maximum memory of all cached slices. Unit: bytes.
 const MEMORY_MAX: usize = 4 << 20;
-/// A slice for more watchers is not cached, because streams with that many watchers are rarely
-/// equal.
+/// A slice for more watchers is not cached, because streams with that many watchers rarely have the
+/// same set of watchers.
 const WATCHERS_MAX: usize = 16;
 
 /// The cache key, which holds everything that the events of a slice depend on.

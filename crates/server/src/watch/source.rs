@@ -15,7 +15,8 @@ use tokio::sync::watch;
 use super::event::{BatchedRevision, encode_events};
 use super::{KeyRange, Tuning};
 
-/// A read through the index visits all changed keys. With more of them, a scan may be cheaper.
+/// The maximum number of changed keys for reading history through the key index, which visits all
+/// of them. With more, a scan of the revisions may be cheaper.
 const CHANGED_KEYS_MAX: usize = 8192;
 
 /// The previous key-value pairs of some events. An item is `None` if the key did not exist, or if
@@ -60,7 +61,8 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
         None
     }
 
-    /// As [`Self::bounded_changes`], for revisions that the feed lacks and [`Self::pin`] keeps.
+    /// As [`Self::bounded_changes`], for revisions that are no longer in the feed but are protected
+    /// by [`Self::pin`].
     ///
     /// # Errors
     /// As [`Self::changes`].
@@ -109,8 +111,8 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
         self.changes(from, max_revisions, max_bytes)
     }
 
-    /// Like [`Self::changes_of`], but the result may end before a huge revision, and is empty if
-    /// the first revision is huge.
+    /// Like [`Self::changes_of`], but the result may end before a revision whose events are too
+    /// large to hold in memory, and is empty if the first revision is that large.
     ///
     /// # Errors
     /// As [`Self::changes`].

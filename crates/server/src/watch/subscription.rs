@@ -50,7 +50,8 @@ pub(super) enum ProgressOrigin {
     Client,
     /// The stream's progress timer has ticked.
     Timer,
-    /// A read has matched a topic of these watchers.
+    /// A client has made a KV read on the same connection or at the same start key as these
+    /// watchers.
     Read(Box<[WatcherKey]>),
 }
 
@@ -61,7 +62,7 @@ pub(super) enum HubRequest {
     /// Passes history to the stream, and then adds these watchers.
     Slice(Arc<SharedRevision>, Vec<Interest>),
     Leave(WatcherKey),
-    /// Asks for the hub's position.
+    /// Asks for the hub's position: the revision up to which it has routed all events.
     Progress(ProgressOrigin),
     Close,
 }

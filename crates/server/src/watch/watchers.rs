@@ -50,8 +50,8 @@ pub(super) struct Interest {
     pub(super) prev_kv: bool,
     /// First revision that has not been sent.
     pub(super) next: i64,
-    /// The topics of the reads after which the watcher gets a progress notification, or `None`
-    /// without `progress_notify`.
+    /// The watcher's connection and start key, each as a [`Topic`]. A client's KV read that matches
+    /// either triggers a progress notification. `None` without `progress_notify`.
     pub(super) topics: Option<[Topic; 2]>,
 }
 
@@ -84,7 +84,7 @@ pub(super) struct Watcher {
     pub(super) state: WatcherState,
     pub(super) fragment: bool,
     pub(super) progress_notify: bool,
-    /// Whether an event was sent to the watcher since the last tick of the progress timer.
+    /// Whether an event was sent to the watcher since the previous tick of the progress timer.
     pub(super) is_active: bool,
     /// Whether the watcher was idle at the last tick, so that the hub's answer to that tick may be
     /// sent as a progress notification.

@@ -17,7 +17,7 @@ const WRITE_EVERY: Duration = Duration::from_millis(100);
 /// The maximum number of queued bytes, not counting the bytes of a failed write.
 const WAITING_MAX: usize = 32 << 20;
 
-/// Lines of refused calls may fill the maximum size of a file divided by this number.
+/// Lines about refused calls may fill at most 1/`REFUSALS_PART` of an audit file's maximum size.
 const REFUSALS_PART: u64 = 10;
 
 pub(super) struct AuditFile {
@@ -31,8 +31,8 @@ pub(super) struct AuditFile {
     /// a line.
     unwritten: Mutex<Vec<u8>>,
     pub(super) lost: AtomicU64,
-    /// The bytes of refused calls in the current file. `len` is the file's length after the last
-    /// write.
+    /// `refusals` counts the bytes in the current file that are lines about refused calls. `len` is
+    /// the file's length after the latest write.
     refusals: AtomicU64,
     len: AtomicU64,
 }
@@ -57,7 +57,7 @@ impl AuditFile {
         rotates.then(|| Self::run(format!("{}.refused", self.path), self.size_max, 1)).transpose()
     }
 
-    /// Counts the `len` bytes of the line of a refused call. Returns false if refusals have used up
+    /// Counts a line of `len` bytes about a refused call. Returns false if such lines have used up
     /// their share of the file.
     pub(super) fn admit_refusal(&self, len: usize) -> bool {
         self.refusals.fetch_add(len as u64, Ordering::Relaxed) < self.size_max / REFUSALS_PART

@@ -1,5 +1,5 @@
 //! Encodes a response chunk by chunk, at the pace at which the client reads. A value is copied only
-//! into the chunk that carries it, and the keys of a listing are read from the store only when
+//! into the chunk that carries it, and the keys of a large range are read from the store only when
 //! their chunk is encoded.
 
 use std::collections::VecDeque;
@@ -46,7 +46,8 @@ enum Part {
 
 impl ChunkEncoder {
     /// Creates an encoder for `reply`, preceded by its gRPC message header. `listed` has one entry
-    /// per range response, in order, which supplies the keys that are not yet in that response.
+    /// per range response, in order, and each entry supplies the keys that are not yet in its
+    /// response.
     pub(crate) fn new(reply: FastPathReply, listed: Vec<Option<Listed>>) -> Result<Self, Status> {
         let response = match reply {
             FastPathReply::Range(reply) => Response::ResponseRange(reply),

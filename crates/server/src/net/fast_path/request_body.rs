@@ -29,7 +29,7 @@ struct State {
     bytes: BytesMut,
     end: End,
     reader: Option<Waker>,
-    /// The number of bytes that the service has read since the last call of `take_consumed`.
+    /// The number of bytes that the service has read since the previous call of `take_consumed`.
     consumed: usize,
     connection: Waker,
 }
@@ -60,7 +60,8 @@ impl BodySender {
         }
     }
 
-    /// Returns the number of bytes that the service has read since the last call of this method.
+    /// Returns the number of bytes that the service has read since the previous call of this
+    /// method.
     pub(crate) fn take_consumed(&self) -> usize {
         std::mem::take(&mut self.0.lock().consumed)
     }

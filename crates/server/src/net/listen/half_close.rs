@@ -28,7 +28,8 @@ struct State {
     waiter: Option<Waker>,
 }
 
-/// The output that must be completed before the end of input is reported to hyper.
+/// The output that must be completed before hyper is told that the client has closed its sending
+/// side.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Owed {
     #[default]

@@ -35,9 +35,9 @@ use crate::net::shutdown::Shutdown;
 /// snapshot is received. The log and the connections to other members need the rest.
 const RESERVED_FILES: u64 = 268;
 
-/// Client connections may always use at least the limit of open files divided by this number, even
-/// if [`RESERVED_FILES`] would leave fewer. More than one connection must be possible, because each
-/// client listener already reserves one connection for its next client.
+/// Client connections may always use at least 1/`FILES_PER_CONNECTION_MAX` of the open file limit,
+/// even if [`RESERVED_FILES`] would leave fewer files. More than one connection must be possible,
+/// because each client listener already reserves one connection for its next client.
 const FILES_PER_CONNECTION_MAX: u64 = 8;
 
 /// Maximum number of concurrent TLS handshakes per listener. Further handshakes wait, so that a

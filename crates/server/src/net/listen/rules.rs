@@ -39,8 +39,8 @@ pub(crate) struct ConnectionRules {
     pub(super) checks_addresses: bool,
     /// Kind of the listener (`client` or `peer`), for the log.
     pub(super) endpoint: &'static str,
-    /// The reason why the member is on standby, if any. While there is a reason, HTTP/2 connections
-    /// are closed.
+    /// The reason why the starting member cannot take part in its cluster yet, if any. While there
+    /// is a reason, HTTP/2 connections are closed.
     standby: Option<watch::Receiver<Option<Standby>>>,
 }
 
@@ -99,9 +99,10 @@ impl ConnectionRules {
         Self { checks_addresses: true, ..self.clone() }
     }
 
-    /// Returns these rules, changed to refuse HTTP/2 while the member is on standby. A client sends
-    /// calls to every endpoint that has completed the HTTP/2 handshake, and does not retry a write
-    /// that fails there. Health probes still work, because they use HTTP/1.
+    /// Returns these rules, changed to refuse HTTP/2 while the member is on standby (waiting to
+    /// take part in its cluster). A client sends calls to every endpoint that has completed the
+    /// HTTP/2 handshake, and does not retry a write that fails there. Health probes still work,
+    /// because they use HTTP/1.
     #[must_use]
     pub(crate) fn refusing_grpc_during(&self, standby: watch::Receiver<Option<Standby>>) -> Self {
         Self { standby: Some(standby), ..self.clone() }

@@ -110,8 +110,8 @@ pub(crate) fn branches(request: &TxnRequest) -> impl Iterator<Item = &RequestOp>
     request.success.iter().chain(&request.failure)
 }
 
-/// Checks one nesting level. A nested transaction may use the part of `max_ops` that the longest
-/// list of its parent leaves unused, and may nest one level less deep.
+/// Checks one nesting level. A nested transaction may use `max_ops` minus the length of its
+/// parent's longest list, and may nest one level less deep.
 fn check_level(request: &TxnRequest, max_ops: usize, levels: usize) -> Result<(), Error> {
     let levels = levels.checked_sub(1).ok_or(Error::TooManyOps)?;
     let widest = request.compare.len().max(request.success.len()).max(request.failure.len());

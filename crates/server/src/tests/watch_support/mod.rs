@@ -54,7 +54,7 @@ pub(crate) type Change<'a> = (&'a str, Option<&'a str>);
 pub(crate) struct Model {
     inner: Arc<Mutex<Inner>>,
     moved: Arc<watch::Sender<i64>>,
-    /// Number of revisions that the feed keeps.
+    /// Number of revisions that the feed (the in-memory buffer of recent revisions) keeps.
     ring_len: usize,
 }
 

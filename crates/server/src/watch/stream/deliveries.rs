@@ -22,7 +22,8 @@ pub(super) struct Sending {
     /// The watchers that have not been served yet, in reverse order, each with the first revision
     /// that it needs.
     pub(super) watchers: Vec<(WatcherKey, i64)>,
-    /// The watcher that is getting a huge revision, and the rest of its response.
+    /// The watcher that is receiving a revision in batches because its events are too large to hold
+    /// in memory, and the remaining parts of that response.
     batched: Option<(WatcherKey, Mutex<ReplyParts>)>,
 }
 
@@ -64,7 +65,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         self.sending.events = Some(events);
     }
 
-    /// The next part of a huge revision, if a watcher is getting one. Cancel safe.
+    /// Returns the next part of the response, if a watcher is receiving a revision in batches.
+    /// Cancel safe.
     pub(super) async fn next_batch(&mut self) -> Option<ReplyPart> {
         let (watcher_key, parts) = self.sending.batched.as_mut()?;
         match parts.get_mut().next().await {
@@ -100,8 +102,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         if let Some(completion) = events.completion.as_ref().filter(|_| watcher.interest.prev_kv)
             && completion.clone().await.is_err()
         {
-            // End the stream. The client resumes the watch, and then receives the previous pairs or
-            // a compaction error.
+            // End the stream. The client resumes the watch, and then receives the previous
+            // key-value pairs or a compaction error.
             self.end(Err(Error::Stopped.into()));
             return false;
         }

@@ -13,9 +13,8 @@ use crate::watch::subscription::HubRequest;
 use crate::watch::watchers::{Interest, WatcherState};
 use crate::watch::{SharedRevision, WatchSource, WatcherKey};
 
-/// A read of history in progress. Its events are delivered through the hub, so that the hub serves
-/// the watchers that have caught up from then on, even while their stream is blocked by flow
-/// control.
+/// A read of history in progress. Its events are delivered through the hub. The hub can then take
+/// over the watchers that have caught up, even while their stream is blocked by flow control.
 pub(super) struct RunningSlice {
     members: Vec<WatcherKey>,
     /// The watchers in `members` that were canceled during the read. The read holds this lock while
@@ -26,8 +25,8 @@ pub(super) struct RunningSlice {
     pub(super) read: Job<Error>,
 }
 
-/// Advances a watcher that has received everything before `from` past the revisions that have no
-/// events for it. Returns whether the watcher can join the hub.
+/// Skips the revisions that have no events for a watcher. The watcher has received everything
+/// before revision `from`. Returns whether it can join the hub.
 fn may_join(source: &impl WatchSource, interest: &mut Interest, from: i64, is_near: bool) -> bool {
     let revision = source.revision();
     interest.next = interest.next.max(from);

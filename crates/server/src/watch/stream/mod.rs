@@ -160,7 +160,8 @@ where
         })
     }
 
-    /// As [`Self::responses`], but a huge response comes in parts.
+    /// As [`Self::responses`], but a response comes in parts if its events are too large to hold in
+    /// memory.
     pub(crate) fn parts(self) -> impl Stream<Item = Result<ReplyPart, Status>> + Send + 'static {
         futures::stream::unfold(Box::new(self), |mut stream| async move {
             Some((stream.next_part().await?, stream))

@@ -1,7 +1,7 @@
 //! Progress responses: answers to the client's progress requests, and notifications to idle
 //! watchers and after reads. This module only decides whether to send such a response. The hub's
 //! answer comes through the same queue as the events, so all events up to its revision have been
-//! handled before.
+//! handled before the answer arrives.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -26,8 +26,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         }
     }
 
-    /// Sends a notification to each watcher that was idle at the last tick and has received
-    /// everything up to `position`.
+    /// Sends a notification to each watcher that was idle at the latest tick of the progress timer
+    /// and has received everything up to `position`.
     pub(super) fn notify_idle_watchers(&mut self, position: i64) {
         let mut idle = Vec::new();
         for watcher in self.watchers.iter_mut().filter(|watcher| watcher.was_idle) {

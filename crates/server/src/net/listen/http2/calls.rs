@@ -105,7 +105,7 @@ impl<W> Calls<W> {
         }
     }
 
-    /// Schedules a call to be polled in the connection's next round.
+    /// Schedules a call to be polled in the connection's next round of polling.
     pub(super) fn wake(&self, key: CallKey) {
         let slot = self.slots.get(key.index as usize);
         if let Some(slot) = slot.filter(|slot| slot.number == key.number) {

@@ -35,8 +35,8 @@ pub(super) struct Meter {
     /// `None` until the connection serves gRPC.
     accounting: Option<Accounting>,
     pub(super) time_slices: TimeSlices,
-    /// The total number of message bytes that had been sent to the client at the end of the last
-    /// round.
+    /// The cumulative count of message bytes sent to the client, as of the end of the previous
+    /// round of reading and writing.
     sent: u64,
     last_traffic: Instant,
 }

@@ -140,8 +140,8 @@ pub(super) struct Http2Server<S, H> {
     grpc_source: Option<GrpcSource>,
     grpc: Option<GrpcService>,
     meter: Meter,
-    /// The most recently used request counter for unary calls and for streams, each with the client
-    /// API version that it counts.
+    /// A cache of the most recently used request counters, one for unary calls and one for streams.
+    /// Each is stored with the client API version that it counts.
     client_counters: [Option<(Option<Bytes>, IntCounter)>; 2],
     connection: kelson_http2::Connection<Slot>,
     calls: Calls<(u32, Work)>,

@@ -374,8 +374,9 @@ fn abort_response(
 }
 
 /// Returns the HTTP/2 reset code that gRPC clients translate into a suitable status. Clients retry
-/// a call that was reset as refused, which is safe because only reads fail midway. If the revision
-/// of a read was compacted, the retry returns either newer data or a complete error response.
+/// a call after a `RefusedStream` reset, which is safe because only reads fail midway. If the
+/// revision of a read was compacted, the retry returns either newer data or a complete error
+/// response.
 fn reset_code(status: &Status) -> Option<ErrorCode> {
     match status.code() {
         Code::DeadlineExceeded => Some(ErrorCode::Cancel),
