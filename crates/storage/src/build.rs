@@ -220,8 +220,8 @@ impl<'a> StateBuilder<'a> {
         Ok(())
     }
 
-    /// Adds the tables and the [marker](crate::Reader::etcd_marker). The state is on disk when this
-    /// returns.
+    /// Adds the tables and the revision of [etcd's marker row](crate::Reader::etcd_marker). The
+    /// state is on disk when this returns.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::add`].
@@ -297,7 +297,8 @@ impl RowReceiver {
         self.receiver.put(pair)
     }
 
-    /// Adds the tables and the [marker](crate::Reader::etcd_marker), and reads the state back.
+    /// Adds the tables and the revision of [etcd's marker row](crate::Reader::etcd_marker), and
+    /// reads the state back.
     ///
     /// # Errors
     /// The state cannot be written or read.

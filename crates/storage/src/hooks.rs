@@ -45,8 +45,8 @@ impl Reader {
         StateView::for_etcd(&self.state)
     }
 
-    /// Like [`Self::view`], but the view also contains etcd's row without a key, at the revision
-    /// that [`Self::etcd_marker`] returns.
+    /// Like [`Self::view`], but the view also contains the marker row (a row without a key that a
+    /// restore by etcd leaves behind), at the revision that [`Self::etcd_marker`] returns.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::view`].

@@ -228,7 +228,8 @@ impl Drop for SoundState {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Use {
     Member,
-    /// A tool that modifies the state. Unlike a member, a tool does not convert an older format.
+    /// A tool that modifies the state. Unlike a member, a tool does not convert a state from an
+    /// older format.
     Tool,
     /// A tool that must not modify any file. Changes to the store are kept in memory only.
     Reader,

@@ -66,7 +66,7 @@ impl ContentHasher {
 }
 
 impl HashChain {
-    /// Returns the chain after one more entry, whose changes are all in `delta`.
+    /// Returns the hash chain after one more log entry. `delta` holds all changes of that entry.
     #[cfg(test)]
     pub(crate) fn after(self, delta: &Delta) -> Self {
         self.begin_entry(delta).finish(delta)

@@ -17,9 +17,9 @@ const FLUSH_PAIRS: usize = 128;
 const FLUSH_BYTES: u64 = 8 << 20;
 /// Memory that a pair uses in a leaf in addition to its bytes. Unit: bytes.
 const PAIR_COST: u64 = 64;
-/// Written data may occupy memory up to the total written size divided by this number before the
-/// copy is reopened. The allowance grows with the copy, because opening takes time in proportion to
-/// the size of the files, which are a few times smaller than the written data.
+/// The copy is reopened, which frees its memory, once that memory exceeds the total written size
+/// divided by this number. The allowance grows with the copy, because opening takes time in
+/// proportion to the size of the files. The files are a few times smaller than the written data.
 const UNEVICTED_PART: u64 = 64;
 
 /// Checksums over the contents of a database.
@@ -85,7 +85,8 @@ pub(crate) struct DatabaseCopy<F> {
     open: F,
     /// The open database. `None` while the database is being reopened, and after it was closed.
     backend: Option<Box<dyn Backend>>,
-    /// Written data may always use this much memory before the database is reopened. Unit: bytes.
+    /// The memory that written data may always use before the database is reopened to free it.
+    /// Unit: bytes.
     unevicted_bytes_max: u64,
     unevicted_bytes: u64,
     /// The number of pairs and of bytes written since the last flush.
@@ -147,8 +148,9 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         self.backend.as_mut().expect("only reopening takes the handle").write_compressed(rows)
     }
 
-    /// Adds one pair to the checksums and the memory accounting. `value` may be a pointer.
-    /// `unflushed` is the number of bytes that the pair keeps in memory until the next flush.
+    /// Adds one pair to the checksums and the memory accounting. `value` may be a pointer into a
+    /// value file. `unflushed` is the number of bytes that the pair keeps in memory until the next
+    /// flush.
     fn count(&mut self, key: &[u8], value: &[u8], unflushed: usize) {
         let in_tree = (key.len() + len_in_tree(value.len())) as u64 + PAIR_COST;
         self.content.add(key, value);

@@ -2,8 +2,9 @@
 //! free for the member's own work.
 //!
 //! Client writes must leave the reserve free, whereas work that frees space may use it. The base of
-//! the reserve covers the next log segment, one checkpoint, and the garbage collection of one value
-//! file. The persister adds an amount that grows with the state; see `Persister::disk_space`.
+//! the reserve, which depends only on the size of the disk, covers the next log segment, one
+//! checkpoint, and the garbage collection of one value file. The persister adds an amount that
+//! grows with the state; see `Persister::disk_space`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -14,17 +15,19 @@ use rustix::fs::StatVfs;
 
 /// Free space below which clients should stop writing. Unit: bytes.
 const FREE_BYTES_MIN: u64 = 256 << 20;
-/// On a large disk, the base of the reserve is the size of the disk divided by this number.
+/// On a large disk, the base of the reserve (the space that client writes must leave free) is the
+/// size of the disk divided by this number.
 const FREE_SHARE_MIN: u64 = 50;
-/// The upper limit for the base of the reserve. The amount that clients write between two checks
-/// does not grow with the disk, and a member must not refuse writes while hundreds of gigabytes are
-/// free. Unit: bytes.
+/// The upper limit for the base of the reserve (the space that client writes must leave free). The
+/// amount that clients write between two checks does not grow with the disk, and a member must not
+/// refuse writes while hundreds of gigabytes are free. Unit: bytes.
 const FREE_SHARE_MAX: u64 = 1 << 30;
-/// On a small disk, the base of the reserve is at most the size of the disk divided by this number,
-/// so that most of the disk remains usable.
+/// On a small disk, the base of the reserve (the space that client writes must leave free) is at
+/// most the size of the disk divided by this number, so that most of the disk remains usable.
 const FREE_PART_MAX: u64 = 8;
-/// The lower limit for the base of the reserve, which is needed because log segments and value
-/// files have a minimum length. The limit is capped at a third of the disk. Unit: bytes.
+/// The lower limit for the base of the reserve (the space that client writes must leave free). A
+/// lower limit is needed because log segments and value files have a minimum length. The limit is
+/// capped at a third of the disk. Unit: bytes.
 const BASE_MIN: u64 = 24 << 20;
 /// The free space needed for one step of copying the state. A step writes up to 12 MiB plus one
 /// value. Unit: bytes.
@@ -82,7 +85,8 @@ fn writable_blocks(dir: &Path, stat: &StatVfs) -> u64 {
         return stat.f_bavail;
     }
     // ext4 reserves for its own use a fiftieth of the device, but at most 4096 blocks (see
-    // `ext4_set_resv_clusters`). The device is larger than `f_blocks`, so a fortieth is used here.
+    // `ext4_set_resv_clusters`). The device is larger than `f_blocks`, so a fortieth of `f_blocks`
+    // is used here.
     let own_blocks = (stat.f_blocks / 40).min(4096);
     stat.f_bavail.max(stat.f_bfree.saturating_sub(own_blocks))
 }
@@ -96,9 +100,9 @@ pub(crate) fn used_bytes(dir: &Path) -> u64 {
         .filter(|entry| !super::dir::is_foreign(&entry.file_name().to_string_lossy()));
     let used = own.map(|entry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => used_bytes(&entry.path()),
-        // Neither holes nor blocks beyond the end of the file count as used. XFS preallocates up to
-        // the file's own size there while a growing file is open. The unit of `blocks` is always
-        // 512 bytes.
+        // Neither holes nor blocks beyond the end of the file count as used. While a growing file
+        // is open, XFS preallocates up to the file's own size beyond its end. The unit of `blocks`
+        // is always 512 bytes.
         Ok(metadata) => (metadata.blocks() * 512).min(metadata.len().next_multiple_of(4096)),
         Err(_) => 0,
     });
@@ -124,7 +128,8 @@ pub(crate) fn is_low(dir: &Path) -> bool {
 }
 
 /// Returns the free space that must remain before each step of copying the state, because a write
-/// to a full disk ends the process. The copy may use the rest of the reserve. Unit: bytes.
+/// to a full disk ends the process. The copy may use the rest of the space that client writes must
+/// leave free. Unit: bytes.
 pub(crate) fn left_by_copies(base: &DiskSpace) -> u64 {
     (base.wanted_bytes / 2).clamp(COPY_STEP_BYTES, FREE_BYTES_MIN)
 }
@@ -141,7 +146,8 @@ pub(crate) fn row_bytes(len: usize) -> u64 {
     (len + len / 4 + 32) as u64
 }
 
-/// The base of the reserve on a file system of `total` bytes.
+/// Returns how many bytes client writes must leave free on a file system of `total` bytes, before
+/// the persister adds an amount that grows with the state.
 fn wanted(total: u64) -> u64 {
     let share = (total / FREE_SHARE_MIN).clamp(FREE_BYTES_MIN, FREE_SHARE_MAX);
     share.min(total / FREE_PART_MAX).max(BASE_MIN.min(total / 3))

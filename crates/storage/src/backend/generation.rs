@@ -24,13 +24,14 @@ pub(crate) struct StateDir {
     /// the file `CURRENT`, which names the current generation.
     pub(crate) path: PathBuf,
     pub(crate) cache_bytes: u64,
-    /// True while a rewrite or a transfer is creating a generation. All clones of the `StateDir`
-    /// share this flag.
+    /// True while a rewrite or a transfer is creating a generation (a complete copy of the
+    /// database). All clones of the `StateDir` share this flag.
     pub(crate) claimed: Arc<AtomicBool>,
 }
 
 impl StateDir {
-    /// Takes the claim to create a generation. Returns `None` if it is already taken.
+    /// Takes the exclusive right to create a generation (a complete copy of the database). Returns
+    /// `None` if a rewrite or a transfer already holds it.
     pub(crate) fn claim(&self) -> Option<GenerationClaim> {
         let was_claimed = self.claimed.swap(true, Ordering::AcqRel);
         (!was_claimed).then(|| GenerationClaim(self.claimed.clone()))
@@ -167,7 +168,7 @@ pub(super) fn generations(state_dir: &StateDir) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns the directory for the generation after `current`, and removes any leftovers at that
-/// path. The caller must hold the claim to create a generation.
+/// path. The caller must hold the `GenerationClaim`.
 pub(crate) fn next_generation(
     state_dir: &StateDir,
     current: &Path,
@@ -176,8 +177,8 @@ pub(crate) fn next_generation(
     let name = current.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let number = u64::from_str_radix(&name, 16).map_err(|error| failed(&error))?;
     let dir = current.with_file_name(generation_name(number + 1));
-    // Any existing directory at this path is an unfinished generation, because the generation
-    // before it is still current.
+    // Any existing directory at this path is an unfinished generation, because the preceding
+    // generation is still current.
     match fs::remove_dir_all(&dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(&error)),
         _ => Ok(dir),

@@ -8,19 +8,19 @@ use std::io::Write;
 use super::dir::{DataDir, is_there, sync_dir};
 use crate::base::error::OpenError;
 
-/// The marker file which records that the directory was created by a member that started without
-/// any data.
+/// The name of a marker file. The file exists if the member that created the directory started
+/// without any data.
 const BEGAN_EMPTY: &str = "began-empty";
 
-/// The marker file which records that `kelson recover --survivor` has begun but has not yet bumped
-/// the revision.
+/// The name of a marker file. The file exists if `kelson recover --survivor` has begun but has not
+/// yet bumped the revision.
 const RECOVERING: &str = "recovering";
 
 /// Why a member must not take part in its cluster again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fence {
-    /// The member has served before with a different data directory, whose data this directory
-    /// lacks.
+    /// The member previously served clients with a different data directory, whose data this
+    /// directory lacks.
     Emptied,
     /// The directory has lost data that it once held, for example because it was replaced by an
     /// older copy.
@@ -112,8 +112,8 @@ impl DataDir {
         self.mark(&fence.file(member))
     }
 
-    /// Removes all fences of a member that has left its cluster to continue as a cluster of its
-    /// own.
+    /// Removes all fences (the marker files that bar a member from its cluster). Call this when the
+    /// member has left its cluster to continue as a cluster of its own.
     ///
     /// # Errors
     /// The directory cannot be written.

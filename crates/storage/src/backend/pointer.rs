@@ -2,7 +2,8 @@
 //! value, and the location of the value in a value file.
 //!
 //! A pointer begins with a zero byte, which no encoded `KeyValue` begins with. A pointer ends with
-//! the checksum of the whole row, so that the tally can be computed without reading the value.
+//! the checksum of the whole row, so that the checksum over all rows (the tally) can be computed
+//! without reading the value.
 
 use std::ops::Range;
 use std::sync::Weak;
@@ -12,11 +13,12 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use crate::base::address::{Address, SharedFile};
 use crate::base::row::{self, VALUE};
 
-/// The longest value of a pair that is stored inline in the tree. This limit bounds the size of a
-/// leaf, and therefore the memory of sled's cache and the cost of rewriting a changed leaf.
-/// Unit: bytes.
+/// The maximum length of a value that is stored inline in sled's tree instead of in a value file.
+/// This limit bounds the size of a leaf, and therefore the memory of sled's cache and the cost of
+/// rewriting a changed leaf. Unit: bytes.
 pub(crate) const INLINE_MAX: usize = 512;
-/// The maximum length of a row without its value that a pointer can hold. Unit: bytes.
+/// The maximum length of the part of a row that a pointer keeps in the tree, which is everything
+/// except the value. Unit: bytes.
 const KEPT_MAX: usize = INLINE_MAX - 48;
 const CHECKSUM_LEN: usize = 4;
 /// The length of a pointer's header: the leading zero byte and the pointer's own checksum.

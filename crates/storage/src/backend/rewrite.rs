@@ -17,7 +17,7 @@ use crate::base::types::Fatal;
 /// A rewrite must free at least this many bytes (two blocks). Unit: bytes.
 const REWRITE_GAIN_MIN: u64 = 8 << 10;
 /// The maximum number of extra rounds in which the copy catches up with the writes that arrived
-/// during the previous round. After the last round, new writes wait until the copy has caught up.
+/// during the previous round. After the final round, new writes wait until the copy has caught up.
 const ROUNDS: u32 = 4;
 /// The number of table pairs that `update_tables` compares in one batch.
 const TABLE_PAIRS: usize = 4096;
@@ -82,7 +82,8 @@ pub(crate) trait RewriteSource {
         Ok(true)
     }
 
-    /// Completes a checkpoint and returns its tally; `None` if the disk is too full.
+    /// Completes a checkpoint and returns its tally (row count and checksum); `None` if the disk is
+    /// too full.
     fn final_checkpoint(&mut self) -> Result<Option<Tally>, EngineError>;
 }
 

@@ -63,7 +63,8 @@ pub fn salvage_state(from: &Path, to: &Path) -> Result<Option<Salvaged>, OpenErr
         return Err(lost_tables(&damaged, "it has no checkpoint of a known format"));
     }
     // An outdated leaf may contain rows that a compaction had removed, and these rows can hide
-    // missing rows from the count. So a different tally means that at least one row is lost.
+    // missing rows from the count. So a different tally (row count and checksum) means that at
+    // least one row is lost.
     let differs = found != tables.tally;
     salvaged.unknown_rows = tables.tally.rows.saturating_sub(tally.rows).max(differs.into());
     waiting.extend(keys::encode_tables(&tables));
@@ -106,9 +107,9 @@ struct Reading<'a> {
     waiting: Vec<Pair>,
     waiting_bytes: usize,
     tables: Tables,
-    /// The tally of the rows as they are written to the copy.
+    /// The tally (count and checksum) of the rows as they are written to the copy.
     tally: Tally,
-    /// The tally of the same rows as they are stored in the damaged tree.
+    /// The tally (count and checksum) of the same rows as they are stored in the damaged tree.
     found: Tally,
     /// The key range of the rows of a partly written log entry, which are skipped. See
     /// `keys::unfinished_rows`.

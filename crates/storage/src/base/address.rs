@@ -33,8 +33,8 @@ pub(crate) struct Address {
     /// `len`.
     pub(crate) stored_len: u32,
     pub(crate) len: u32,
-    /// Two checksums: the running checksum of the bytes that precede the value, and the checksum of
-    /// the whole row.
+    /// Two checksums: the running checksum of the row's bytes up to the start of the value, and the
+    /// checksum of the whole row.
     pub(crate) checksums: [u32; 2],
     /// The number of bytes that follow the value in the encoded row.
     pub(crate) rest_len: u16,

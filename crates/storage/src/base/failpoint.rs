@@ -73,8 +73,8 @@ mod armed {
 
     /// Failpoints around the installation of a snapshot. These failpoints can be armed, but are not
     /// advertised. etcd's robustness suite expects an advertised snapshot failpoint to be hit after
-    /// a member has missed a second or two of writes, but a Kelson member that is only that far
-    /// behind catches up from the log.
+    /// a member has missed a second or two of writes. In Kelson, such a member catches up from the
+    /// log instead.
     pub const UNLISTED: [&str; 6] = [
         "applyBeforeOpenSnapshot",
         "raftAfterApplySnap",
@@ -141,8 +141,8 @@ mod armed {
     /// sleep ends, as they do in etcd, where a single loop both writes records and answers reads.
     ///
     /// After a failed write, etcd's robustness suite lets a client write again only once a read has
-    /// succeeded. If reads did not wait, every client would leave several writes unanswered during
-    /// one sleep, and the suite's linearizability check could take minutes.
+    /// succeeded. If reads did not wait for the sleep, every client would leave several writes
+    /// unanswered during one sleep, and the suite's linearizability check could take minutes.
     #[must_use]
     pub fn save_sleeps() -> bool {
         SLEEPING_SAVES.load(Ordering::SeqCst) > 0

@@ -22,8 +22,8 @@ pub struct Options {
     /// The memory limit for the recent revisions that are kept for watchers. Older revisions are
     /// read from disk. Unit: bytes.
     pub recent_bytes: usize,
-    /// The memory limit for keys, their revisions and leases. Any memory left within the limit
-    /// caches the newest values, and all other values are read from disk. Unit: bytes.
+    /// The memory limit for keys, their revisions and leases. The newest values are cached in any
+    /// memory that is left within the limit, and all other values are read from disk. Unit: bytes.
     pub keys_bytes: i64,
     /// A second limit that applies only to caching: values are evicted from memory while values and
     /// keys together use more than this. Unit: bytes.

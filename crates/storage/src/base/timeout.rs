@@ -21,7 +21,8 @@ impl StepTimer {
         Self { step_max: interval + interval / 4, last: now }
     }
 
-    /// Time since the previous call, limited to a little more than the planned length.
+    /// Returns the time since the previous call, capped at a little more than the planned interval
+    /// between calls.
     pub(crate) fn step(&mut self, now: Instant) -> Duration {
         let step = now.saturating_duration_since(self.last);
         self.last = now;

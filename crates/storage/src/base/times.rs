@@ -12,7 +12,7 @@ use kelson_api::etcdserverpb::request_op::Request;
 
 use super::types::Reply;
 
-/// A histogram of durations. Each of the `N` bucket bounds is twice the one before.
+/// A histogram of durations. Each of the `N` bucket bounds is twice the previous bound.
 pub(crate) struct AtomicHistogram<const N: usize> {
     first: Duration,
     nanos: AtomicU64,

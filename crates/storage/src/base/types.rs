@@ -18,7 +18,7 @@ use tokio::sync::watch;
 /// and it leaves enough headroom that later increments cannot overflow.
 pub const REVISION_MAX: i64 = i64::MAX / 4;
 
-/// Auth revision before the first change of users or roles.
+/// The initial auth revision, which applies until users or roles are first changed.
 const FIRST_REVISION: u64 = 1;
 
 /// Position in the raft log, ordered by term, then index. `(0, 0)` is before the first entry.
@@ -125,8 +125,8 @@ impl From<Fatal> for std::io::Error {
 pub struct Position {
     /// The store revision.
     pub revision: i64,
-    /// The index of the last log entry whose changes are included although they came after
-    /// `revision`, or 0 if no such changes are included.
+    /// The index of the newest included log entry that changed leases, users or roles after
+    /// `revision` was created, or 0 if no such entry is included.
     pub entry: u64,
 }
 
@@ -264,7 +264,7 @@ pub(crate) enum MetaChange {
     MemberRemove(u64),
     /// Records the identity of a member's data directory.
     MemberUuid(u64, Bytes),
-    /// Records the raft membership and the log position of the change.
+    /// Records the log position of a membership change, and the encoded raft membership.
     Membership(LogId, Bytes),
     /// Records the cluster version.
     ClusterVersion(String),
@@ -346,7 +346,7 @@ pub(crate) struct Delta {
     pub(crate) meta: Vec<MetaChange>,
     /// The hash chain after the entry.
     pub(crate) chain: HashChain,
-    /// Approximate memory use, for the limit of the persister's queue.
+    /// Approximate memory use in bytes, which counts against the limit of the persister's queue.
     pub(crate) bytes: usize,
     /// True if the next delta belongs to the same log entry. Such a partial delta carries only
     /// rows, and its `chain` is not set.
@@ -355,7 +355,7 @@ pub(crate) struct Delta {
     pub(crate) earlier_rows: usize,
 }
 
-/// Counters since the start, for metrics.
+/// Operation counters since the store was opened, for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stats {
     /// The number of keys that were put.
@@ -389,33 +389,33 @@ pub(crate) const ETCD_MARK: u64 = 0;
 pub const RESTORE_MARK: u64 = 1 << 63;
 
 /// A reserved member id in the table of the members' storage UUIDs. The row with this id holds the
-/// index of the last log entry that ended the rollback windows.
+/// index of the last log entry that ended the rollback windows (the periods in which a member can
+/// return to etcd).
 pub(crate) const WINDOW_END_MARK: u64 = RESTORE_MARK + 1;
 
-/// The payload of the log entry that ends the rollback windows. It is encoded as a checkpoint of
-/// lease 0, which cannot exist, so etcd and earlier versions of Kelson replicate the entry
-/// unchanged and otherwise ignore it.
+/// The payload of the log entry that ends the rollback windows, after which no member can return to
+/// etcd. It is encoded as a checkpoint of lease 0, which cannot exist, so etcd and earlier versions
+/// of Kelson replicate the entry unchanged and otherwise ignore it.
 pub const WINDOW_END: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -1 };
 
 /// A reserved member id in the table of the members' storage UUIDs. The row with this id describes
-/// the last revision bump.
+/// the last raise of the revision after a restore or recovery.
 pub(crate) const RAISE_MARK: u64 = RESTORE_MARK + 2;
 
 /// A reserved member id in the table of the members' storage UUIDs. The row with this id exists
 /// from the first backup of the cluster until backups are turned off.
 pub const BACKUPS_MARK: u64 = RESTORE_MARK + 3;
 
-/// The payload of the log entry that records that the cluster has backups, by adding the
+/// The payload of a log entry that marks the cluster as having backups, by adding the
 /// `BACKUPS_MARK` row. Like [`WINDOW_END`], it has no effect on etcd or on earlier versions of
 /// Kelson.
 pub const BACKUPS_ON: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -2 };
 
-/// The payload of the log entry that records that backups are turned off, by removing the
-/// `BACKUPS_MARK` row.
+/// The payload of a log entry that marks backups as turned off, by removing the `BACKUPS_MARK` row.
 pub const BACKUPS_OFF: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -3 };
 
-/// Returns the id and the value of the row which records that members running etcd may share the
-/// raft membership of the log entry `membership`. That is the case if the membership comes from
+/// Returns the id and the value of a marker row. The row states that etcd members may belong to the
+/// raft membership in the log entry `membership`. That is the case if the membership comes from
 /// etcd's files, from a restore, or from a membership change in etcd's format.
 pub fn etcd_mark(membership: LogId) -> (u64, Bytes) {
     (ETCD_MARK, Bytes::copy_from_slice(&membership.index.to_be_bytes()))

@@ -1,15 +1,18 @@
 //! The two kinds of NOSPACE alarm. Clients see both as etcd's NOSPACE.
 //!
-//! Under etcd's kind, applying refuses every write. Under the kind [`NOSPACE_WITH_RESERVE`], applying refuses
-//! nothing: each member refuses writes before it proposes them, and so can accept some. Every version stores an alarm
-//! of a type that it does not know, so members of different versions still apply the log with the same results.
+//! Under the ordinary NOSPACE alarm, every write is refused when it is applied. Under
+//! [`NOSPACE_WITH_RESERVE`], no write is refused at that stage: each member instead refuses writes
+//! before it proposes them, and so can accept some. Every version stores alarms of unknown types,
+//! so members of different versions still apply the log with the same results.
 
 use kelson_api::etcdserverpb::{AlarmMember, AlarmType};
 
-/// The stored type of a NOSPACE alarm under which the members may accept writes from a reserve.
+/// The stored type of the NOSPACE alarm that still allows some writes, which use reserved space.
+/// The ordinary NOSPACE alarm refuses all writes.
 pub const NOSPACE_WITH_RESERVE: i32 = 1001;
 
-/// Converts a stored alarm to the alarm that clients and etcd's files get.
+/// Converts a stored alarm to the form for clients and for etcd's files, in which both kinds of
+/// NOSPACE alarm have the same type.
 #[must_use]
 pub fn public_alarm(stored: AlarmMember) -> AlarmMember {
     match stored.alarm {

@@ -28,7 +28,8 @@ use crate::base::types::{
 /// Longest TTL of a lease. Unit: seconds.
 pub const TTL_MAX: i64 = 9_000_000_000;
 
-/// Applies one command and adds its changes to the delta of the entry.
+/// Applies one command and adds its changes to `delta`, which collects the changes of the log
+/// entry.
 pub(crate) fn apply(
     state: &State,
     command: &Command,

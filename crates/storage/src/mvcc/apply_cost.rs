@@ -1,5 +1,6 @@
-//! Estimates the time that a command takes to apply where the command's size does not show it: a range of a few
-//! bytes may cover millions of keys. The unit is the time that one byte of a value takes to replicate.
+//! Estimates how long a command takes to apply. The command's size is not enough for this: a range
+//! of a few bytes may cover millions of keys. The unit is the time that one byte of a value takes
+//! to replicate.
 
 use bytes::Bytes;
 use kelson_api::command::command::Op;
@@ -10,12 +11,14 @@ use super::range::is_key_order;
 use super::reader::Reader;
 use super::span::KeySpan;
 
-/// The cost of reading one key of a range, and the cost of deleting one.
+/// The cost of reading one key of a range, and the cost of deleting one. The unit is the time to
+/// replicate one byte of a value.
 const READ_COST: usize = 16;
 const DELETION_COST: usize = 256;
 
 impl Reader {
-    /// The cost of the keys that a command reads or deletes without naming each of them. Reads no disk.
+    /// Estimates the time to apply the range reads and range deletions of a command. The unit is
+    /// the time to replicate one byte of a value. Does not read the disk.
     pub fn apply_cost(&self, op: &Op) -> usize {
         match op {
             Op::DeleteRange(request) => {

@@ -23,7 +23,7 @@ const GROWTH: usize = 32;
 const BLOCK_LOW: usize = BLOCK_MAX / 4;
 /// Two blocks are merged only if together they have at most this many entries.
 const JOINED_MAX: usize = BLOCK_MAX / 4 * 3;
-/// Number of tags that are compared at once.
+/// Number of tags (16-bit key hashes) that a search compares at once.
 const TAGS_AT_ONCE: usize = 32;
 
 /// All index entries in key order. No block is empty.

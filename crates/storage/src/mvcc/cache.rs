@@ -13,6 +13,7 @@ use crate::base::types::RevisionKey;
 /// Memory of a cached row in addition to its key and value. Unit: bytes.
 const ROW_COST: usize = 320;
 /// Number of slots in the admission filter, which records the rows that have been read once.
+/// `RowCache::offer` caches a row only on its second read.
 const FIRST_READS: usize = 1 << 16;
 
 /// An approximate LRU cache with two halves. When the recent half is full, the whole older half is

@@ -1,5 +1,6 @@
-//! Reads the history of selected key ranges. The changes are found through the index or the feed,
-//! so the cost of a read is roughly proportional to the size of its result.
+//! Reads the history of selected key ranges. The changes are found through the index or the feed
+//! (the in-memory ring of recent revisions), so the cost of a read is roughly proportional to the
+//! size of its result.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ use crate::base::types::{Changes, FeedEvent, RevisionEvents, RevisionKey};
 
 /// Approximate maximum number of events that one read returns.
 const EVENTS_MAX: usize = 1024;
-/// Number of revisions that are copied from the feed per acquisition of its lock.
+/// Number of revisions that are copied from the feed (the in-memory ring of recent revisions) per
+/// acquisition of its lock.
 const FEED_STEP: usize = 256;
 
 pub(super) struct Change {
@@ -73,9 +75,9 @@ impl Reader {
         })
     }
 
-    /// Like [`Reader::changes_of`], but reads only the feed. Only revisions with an event that
-    /// passes `wanted` are returned, and only such events count towards the limits. Returns `None`
-    /// if the feed does not go back to `from`.
+    /// Like [`Reader::changes_of`], but reads only the feed (the in-memory ring of recent
+    /// revisions). Only revisions with an event that passes `wanted` are returned, and only such
+    /// events count towards the limits. Returns `None` if the feed does not go back to `from`.
     ///
     /// # Errors
     /// `Compacted`.
@@ -214,8 +216,8 @@ impl Reader {
     }
 
     /// For each pair of key and revision, finds the row that the key had just before that revision,
-    /// without reading the row. No row is found if a compaction at or after that revision has begun
-    /// to remove rows.
+    /// without reading the row. No row is found if a compaction to that revision or a later one has
+    /// begun to remove rows.
     pub fn previous_rows(&self, changes: &[(Bytes, i64)]) -> PreviousRows {
         let first = changes.iter().map(|(_, revision)| revision - 1).min().unwrap_or(i64::MAX);
         let pin = self.pin_present(first);

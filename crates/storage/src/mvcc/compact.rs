@@ -1,7 +1,7 @@
 //! Compaction. A compaction takes effect for readers at once, and its rows are removed in the
 //! background. A separate thread walks the index in small steps, drops the revisions that are no
-//! longer retained, and passes their rows to the persister in slices, with pauses. A pin delays the
-//! removal while a reader still uses an old revision.
+//! longer retained, and passes their rows to the persister in slices, with pauses. A `RevisionPin`
+//! delays the removal while a reader still uses an old revision.
 //!
 //! The walk is in key order, but the rows on disk are in revision order. They are sorted before
 //! they are split into slices. Without the sorting, each slice would touch nearly every leaf of the

@@ -5,8 +5,8 @@ use crate::backend::pointer::INLINE_MAX;
 use crate::base::address::Address;
 use crate::base::row::HEAD_BYTES;
 
-/// Memory of an index entry, including its tag and its share of the block's unused capacity.
-/// Unit: bytes.
+/// Memory of an index entry, including its 16-bit key hash and its share of the block's unused
+/// capacity. Unit: bytes.
 const ENTRY_BYTES: usize = 32;
 /// Size of the fields of a row other than key and value: two revisions, a version and the lengths.
 /// Unit: bytes.
@@ -19,7 +19,7 @@ pub(crate) struct KeyCosts {
     /// Memory of keys and revisions. A tombstone reuses the row of the deleted key, so a deletion
     /// adds no memory.
     pub(crate) memory: i64,
-    /// The disk space that the tombstones would take if all keys were deleted.
+    /// The disk space that the tombstones would take if all keys were deleted. Unit: bytes.
     pub(crate) deletion_disk: i64,
 }
 

@@ -11,11 +11,11 @@ use crate::base::handle::Wait;
 use crate::base::row::{self, ParsedRow, SharedRow};
 use crate::base::types::RevisionKey;
 
-/// The slot number that means that an entry has no older revisions in a history slot.
+/// The value of `history` for an entry that has no slot for older revisions.
 pub(super) const NO_HISTORY: u32 = 0;
-/// Flag in the field `history` of a tombstone. If the flag is set, the row that the tombstone keeps
-/// is the only older revision of the key, and the other bits hold the sub-revision of that row
-/// instead of a slot number.
+/// Flag in the field `history` of a tombstone. If the flag is set, the deleted row, which the
+/// tombstone still holds, is the key's only older revision, and the other bits hold the
+/// sub-revision of that row instead of a slot number.
 const ROW_IS_HISTORY: u32 = 1 << 31;
 
 /// Flag: the entry is a tombstone.

@@ -1,6 +1,6 @@
-//! Reads the events of a revision in batches, for revisions that are too large to hold in memory.
-//! The length of each batch is computed from the index before the batch is read, because a gRPC
-//! message starts with its length.
+//! Reads the events of a revision in batches, for revisions whose events are too large to hold in
+//! memory. The length of each batch is computed from the index before the batch is read, because a
+//! gRPC message starts with its length.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -95,7 +95,7 @@ impl PinnedEvents {
     /// # Errors
     /// `Compacted` if a snapshot has replaced the state.
     pub fn batches(self: &Arc<Self>, wanted: &EventSelection) -> Result<Vec<EventBatch>, Error> {
-        // A compaction at this revision removes the keys that the revision deleted from the index.
+        // A compaction at this revision removes from the index all keys that this revision deleted.
         let may_lack = self.pin.revision() == self.revision;
         if may_lack || !self.reader.state.loaded_index().has_changes_from(self.revision) {
             return self.stored_batches(wanted);

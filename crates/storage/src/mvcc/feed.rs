@@ -21,15 +21,17 @@ const REVISIONS_MAX: usize = 10_000;
 /// The buffer of staged changes is reused for the next revision if it holds at most this many
 /// changes.
 const STAGED_KEPT: usize = 128;
-/// Maximum length of the list of revisions that were too large for the ring. A reader recognizes an
-/// older oversized revision by its size when it reads the disk.
+/// Maximum length of the list of revisions whose events were too large for the ring. Older
+/// revisions of this kind are not listed; a reader recognizes them by their size when it reads the
+/// disk.
 const OVERFLOWED_MAX: usize = 1024;
 
 /// The recent revisions of the store.
 pub struct Feed {
     ring: RwLock<Ring>,
     revision: AtomicI64,
-    /// The last revision that the feed's consumer has read. See [`Feed::keep_after`].
+    /// The last revision that the task which dispatches events to watchers has read. See
+    /// [`Feed::keep_after`].
     kept_after: AtomicI64,
     revision_sender: watch::Sender<i64>,
 }
@@ -45,15 +47,15 @@ struct Ring {
     /// The persister has received all revisions up to this one. Later revisions must stay in the
     /// ring.
     handed_over: i64,
-    /// Size of the largest revision that was published since the feed's consumer last caught up.
-    /// See [`Feed::keep_after`]. Unit: bytes.
+    /// Size of the largest revision that was published since the dispatcher of watch events last
+    /// caught up. See [`Feed::keep_after`]. Unit: bytes.
     largest_unread: usize,
     /// Changes of the revision that is being applied, `last + 1`.
     staged: Vec<FeedEvent>,
-    /// True if the revision that is being applied is too large for the ring. `staged` is then
-    /// empty.
+    /// True if the events of the revision that is being applied are too large for the ring.
+    /// `staged` is then empty.
     has_overflowed: bool,
-    /// The last revisions that were too large for the ring, ascending.
+    /// The most recent revisions whose events were too large for the ring, in ascending order.
     overflowed: VecDeque<i64>,
 }
 
@@ -133,14 +135,14 @@ impl Feed {
 
     /// Records that the feed's consumer, which dispatches events to watchers, has read all
     /// revisions up to `revision`. The largest unread revision does not count against the ring's
-    /// memory limit, so one huge revision cannot evict revisions that the consumer has not read
-    /// yet.
+    /// memory limit, so one revision with very many events cannot evict revisions that the consumer
+    /// has not read yet.
     pub fn keep_after(&self, revision: i64) {
         self.kept_after.store(revision, Ordering::Relaxed);
     }
 
-    /// Whether the feed has a consumer. This is false until [`Feed::keep_after`] is called, and
-    /// again after a call with `i64::MAX`.
+    /// Whether the feed has a consumer, which dispatches its events to watchers. This is false
+    /// until [`Feed::keep_after`] is called, and again after a call with `i64::MAX`.
     pub fn is_followed(&self) -> bool {
         self.kept_after.load(Ordering::Relaxed) != i64::MAX
     }
@@ -150,8 +152,8 @@ impl Feed {
         self.first() <= revision
     }
 
-    /// Returns the first revision at or after `from` that is recorded as having been too large for
-    /// the ring.
+    /// Returns the first revision at or after `from` whose events are recorded as too large for the
+    /// ring.
     pub fn next_overflowed(&self, from: i64) -> Option<i64> {
         let overflowed = &self.ring.read().overflowed;
         overflowed.get(overflowed.partition_point(|revision| *revision < from)).copied()
@@ -359,8 +361,8 @@ mod tests {
         );
     }
 
-    /// If a huge revision evicted unread revisions from the ring, a compaction could cancel all
-    /// live watchers.
+    /// If a revision with very many events evicted unread revisions from the ring, a compaction
+    /// could cancel all live watchers.
     #[test]
     fn a_huge_revision_stays_until_it_is_read_but_a_backlog_does_not() {
         let feed = Feed::new(1, 10_000);

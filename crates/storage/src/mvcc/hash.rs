@@ -46,8 +46,9 @@ impl Reader {
         self.hash_kv_with(revision, None)
     }
 
-    /// Like [`Reader::hash_kv`], but includes the marker row of a revision bump, which only the
-    /// members that run etcd store. See the module `marker`.
+    /// Like [`Reader::hash_kv`], but includes the marker row: a row without a key that `etcdutl
+    /// snapshot restore --bump-revision` leaves behind, and that only etcd members store. See the
+    /// module `marker`.
     ///
     /// # Errors
     /// As [`Reader::hash_kv`].
@@ -171,7 +172,7 @@ impl<'a> KeySpaceHash<'a> {
 
 /// Whether the hash of the key space includes a row, by etcd's rules. `is_kept` returns whether a
 /// compaction at the hashed revision would keep the row. `is_kept` is only called for rows up to
-/// the last compaction, which etcd may not have removed yet.
+/// the revision of the last compaction, because etcd may not have removed them yet.
 pub fn is_hashed(
     key: RevisionKey,
     tombstone: bool,

@@ -59,8 +59,9 @@ impl Reader {
         self.state.journal.lock().end
     }
 
-    /// Returns the oldest position that the journal covers. This is the position at which the state
-    /// was loaded, or a later position once the journal is full and drops its oldest changes.
+    /// Returns the oldest position that the journal of changes to leases, users and roles covers.
+    /// This is the position at which the state was loaded, or a later position once the journal is
+    /// full and drops its oldest changes.
     pub fn journal_start(&self) -> Position {
         self.state.journal.lock().start
     }

@@ -24,8 +24,8 @@ use crate::base::types::{RevisionKey, Row};
 const OLD_REVISION_BYTES: i64 = 24;
 /// Memory of a list of superseded revisions, without its elements. Unit: bytes.
 const HISTORY_BYTES: i64 = 24;
-/// Memory of a tombstone whose key has been removed from the index, including its share of the
-/// unused capacity of its list. Unit: bytes.
+/// Memory of an orphan tombstone, whose key has been removed from the index, including its share of
+/// the unused capacity of its list. Unit: bytes.
 const ORPHAN_TOMBSTONE_BYTES: i64 = 16;
 /// Number of entries that are sampled to estimate the age distribution of the loaded values.
 const SAMPLES: usize = 4096;
@@ -45,8 +45,8 @@ impl OldRevision {
         Self { main: entry.main(), sub: entry.sub(), size_and_tombstone: size }
     }
 
-    /// Returns the deleted revision that a tombstone stores in its own row. See
-    /// [`IndexEntry::row_as_history`].
+    /// Returns the revision that a tombstone deleted, if the tombstone still holds that revision's
+    /// row. See [`IndexEntry::row_as_history`].
     fn in_row_of(entry: &IndexEntry) -> Option<Self> {
         let (at, size) = entry.row_as_history()?;
         Some(Self { main: at.main, sub: at.sub as u32, size_and_tombstone: size << 1 })
@@ -107,7 +107,7 @@ pub(crate) struct Index {
     /// The tombstones whose earlier rows have been compacted, as pairs of sub-revision and size,
     /// grouped by revision. etcd keeps the tombstones at the compaction revision until the next
     /// compaction. Their keys are nevertheless removed from the index at once to free the memory,
-    /// because under a NOSPACE alarm there may be no later revision to compact.
+    /// because a NOSPACE alarm refuses writes, so there may be no later revision to compact.
     orphan_tombstones: BTreeMap<i64, Vec<(u32, u32)>>,
     scratch: Vec<u8>,
     in_use: i64,
@@ -328,8 +328,8 @@ impl Index {
         }
     }
 
-    /// Estimates from a sample the revision up to which values must be evicted to free this many
-    /// bytes.
+    /// Returns a revision such that evicting the values of all revisions up to it frees about
+    /// `bytes` bytes. The result is estimated from a sample.
     pub(crate) fn revision_to_free(&self, bytes: i64, keeps_addresses: bool) -> i64 {
         let step = (self.entries.len() / SAMPLES).max(1);
         let sample =
@@ -497,9 +497,9 @@ impl Index {
     }
 }
 
-/// Removes the superseded revisions of one key up to `compacted`. The newest of these revisions is
-/// kept if the key has changed after `compacted` and that revision is either a put or a tombstone
-/// exactly at `compacted`. Returns the number of bytes freed.
+/// Removes the superseded revisions of one key up to `compacted`. If the key has changed after
+/// `compacted`, the newest of these revisions is kept, provided that it is a put, or else a
+/// tombstone exactly at `compacted`. Returns the number of bytes freed.
 fn drop_old_revisions(
     old_revisions: &mut Vec<OldRevision>,
     entry: &IndexEntry,

@@ -20,11 +20,11 @@ const ENTRIES_KEPT: usize = 4096;
 /// One change of a lease, a user or a role.
 #[derive(Clone, PartialEq, Message)]
 pub struct TableChange {
-    /// The store revision of the change. See [`Position`].
+    /// The store revision after the change. See [`Position`].
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    /// The index of the log entry that made the change, or 0 if the change is part of the revision
-    /// itself. See [`Position`].
+    /// The index of the log entry that made the change, or 0 if the same command also created the
+    /// revision. See [`Position`].
     #[prost(uint64, tag = "2")]
     pub entry: u64,
     /// The operation, or `None` if a later version of Kelson has written an operation that this

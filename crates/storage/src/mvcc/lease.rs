@@ -20,8 +20,8 @@ pub const KEY_SET_BYTES: i64 = 192;
 /// Unit: bytes.
 const KEY_BYTES: i64 = 48;
 
-/// Maximum number of granted or removed lease ids that are recorded until the leader takes the
-/// list.
+/// Maximum number of granted or removed lease ids that are recorded between two calls of
+/// [`Leases::take_changed`].
 const CHANGED_MAX: usize = 65_536;
 
 /// All leases of the store.

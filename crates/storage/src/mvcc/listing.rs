@@ -24,17 +24,18 @@ use crate::base::handle::Wait;
 /// A chunk ends with the first row that brings it to at least this length. Unit: bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 /// Short rows are stored in the leaves of the database in revision order, so each chunk of a
-/// listing in key order may have to decompress all those leaves. To need fewer chunks, a chunk
-/// grows by the memory of the short rows that are only on disk. The growth is limited to the memory
-/// limit for keys divided by `DISK_CHUNK_PART`, and to `DISK_CHUNK_MAX` bytes.
+/// listing in key order may have to decompress all those leaves. To reduce the number of chunks,
+/// each chunk is enlarged by the memory needed for the short rows that are only on disk. The growth
+/// is limited to the memory limit for keys divided by `DISK_CHUNK_PART`, and to `DISK_CHUNK_MAX`
+/// bytes.
 const DISK_CHUNK_PART: i64 = 16;
 const DISK_CHUNK_MAX: i64 = 256 << 20;
 /// Memory overhead of a row while it is being read from disk, in addition to its length.
 /// Unit: bytes.
 const READ_ROW_COST: usize = 256;
 
-/// Number of walk steps that one call of [`Listing::measure`] performs. They take about half a
-/// millisecond.
+/// Number of steps through the index that one call of [`Listing::measure`] performs. They take
+/// about half a millisecond.
 const MEASURED_STEPS: usize = 8;
 
 /// A cursor over the key-value pairs that were left out of a range response, so that they can be
@@ -110,11 +111,12 @@ impl Reader {
     }
 }
 
-/// The bytes of rows that one response may still hold in memory.
+/// The remaining memory budget for the rows of one response. Unit: bytes.
 struct Room {
-    /// Further ranges in key order become listings.
+    /// The budget for ranges in key order. A range that exceeds it is streamed as a `Listing`.
     in_key_order: usize,
-    /// Further ranges in another order are refused, because a sort needs all its rows at once.
+    /// The budget for ranges in any other order. A range that exceeds it is refused, because a sort
+    /// needs all its rows at once.
     sorted: usize,
 }
 
@@ -176,13 +178,14 @@ impl Listing {
         self.pin.revision()
     }
 
-    /// Whether the measurement is complete, so that the lengths and [`Listing::is_cut`] are final.
+    /// Whether the encoded length of all rows has been measured, so that the lengths and
+    /// [`Listing::is_cut`] are final.
     #[must_use]
     pub fn is_measured(&self) -> bool {
         self.measuring.is_none()
     }
 
-    /// Continues the measurement with the next keys. May read the disk.
+    /// Adds the next keys to the measured length of the response. May read the disk.
     ///
     /// # Errors
     /// As [`Listing::take_chunk`].

@@ -21,11 +21,11 @@ use crate::backend::persist::{PersistProgress, PersisterStart};
 use crate::base::row::{self, ParsedRow, SharedRow};
 use crate::base::types::{Fatal, HashChain, LogId};
 
-/// The pending runs are merged into the index once their rows reach this size. Until the merge,
-/// superseded rows still take memory. Unit: bytes.
+/// The pending runs (sorted batches of rows) are merged into the index once their rows reach this
+/// size. Until the merge, superseded rows still take memory. Unit: bytes.
 const MERGE_BYTES: i64 = 256 << 20;
-/// With a small memory limit, the runs are merged earlier: at the limit divided by `MERGE_PART`,
-/// but not below `MERGE_BYTES_MIN`.
+/// With a small memory limit, the sorted runs of rows are merged into the index earlier: when their
+/// size reaches the limit divided by `MERGE_PART`, but not below `MERGE_BYTES_MIN`.
 const MERGE_PART: i64 = 8;
 const MERGE_BYTES_MIN: i64 = 16 << 20;
 

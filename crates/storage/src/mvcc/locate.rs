@@ -1,6 +1,7 @@
 //! Scans the rows on disk in the background, and replaces long values in the index by their
 //! addresses in the value files. Unless the store is small, a long value is therefore freed from
-//! the heap once the feed has dropped it. The scan reads no values.
+//! the heap once the feed (the in-memory ring of recent revisions) has dropped it. The scan reads
+//! no values.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};

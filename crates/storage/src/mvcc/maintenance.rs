@@ -8,8 +8,8 @@ use super::reader::Reader;
 use super::state::State;
 use crate::backend::rewrite::DefragmentError;
 
-/// The leaves count as sparse when they take more memory than the limit for keys divided by this
-/// number. Full leaves take less than a fiftieth of the memory of their keys.
+/// sled's leaves count as sparse when their memory overhead exceeds the memory limit for keys
+/// divided by this number. Full leaves take less than a fiftieth of the memory of their keys.
 const SPARSE_PART: i64 = 16;
 
 /// A handle for the maintenance of a member's store. The handle is cheap to clone. In the methods

@@ -17,8 +17,9 @@ use crate::mvcc::reader::Reader;
 const FILE: &str = "etcd-marker";
 
 impl Reader {
-    /// Returns the revision of etcd's marker row, or 0 if there is none. A member that receives the
-    /// state of this member needs that revision. Blocking.
+    /// Returns the revision of etcd's marker row (a row without a key that a restore by etcd leaves
+    /// behind), or 0 if there is none. A member that receives the state of this member needs that
+    /// revision. Blocking.
     ///
     /// # Errors
     /// The marker file cannot be read.
@@ -28,8 +29,8 @@ impl Reader {
 }
 
 impl StoreMaintenance {
-    /// Records the revision of etcd's marker row that was received with another member's state.
-    /// Blocking.
+    /// Records the revision of etcd's marker row, as received with another member's state. The
+    /// marker row is a row without a key that a restore by etcd leaves behind. Blocking.
     ///
     /// # Errors
     /// The marker file cannot be written.

@@ -12,15 +12,15 @@ use super::costs::KeyCosts;
 /// The row cache may use the memory limit divided by this number, in addition to the limit.
 const CACHE_PART: i64 = 16;
 /// When the keys fill more than this share of their memory limit, the addresses of values are
-/// evicted too. Only a state that was written under a higher limit reaches this level.
-/// Unit: percent.
+/// evicted too. Writes are refused at 100, so this level is reached only if the data was written
+/// while the memory limit was higher, or on a member with more memory. Unit: percent.
 const ADDRESSES_FILL_MAX: i64 = 110;
 
 /// The memory limits of the store, the current usage, and flags that record whether values have
 /// been evicted.
 pub(crate) struct MemoryLimit {
-    /// Memory limit for keys, revisions and values. The effective limit is lower if less than this
-    /// remains of `keys_max`. Unit: bytes.
+    /// Memory limit for keys, revisions and values. The effective limit is lower if leases and
+    /// sled's indexes leave less than this of `keys_max`. Unit: bytes.
     max: i64,
     /// Memory limit for keys, revisions and leases. It is at least `max`. Unit: bytes.
     pub(super) keys_max: i64,
@@ -30,7 +30,8 @@ pub(crate) struct MemoryLimit {
     is_partial: AtomicBool,
     /// True once a value has been evicted because of the memory limit.
     is_exceeded: AtomicBool,
-    /// The newest revision for which the feed may lack the previous value of a changed key.
+    /// The newest revision whose events in the feed (the in-memory ring of recent revisions) may
+    /// lack the previous value of a key.
     missing_prev_revision: AtomicI64,
     /// True if a state was loaded without reading all values, and the scrubber has not begun to
     /// verify them.
@@ -39,7 +40,7 @@ pub(crate) struct MemoryLimit {
     /// used outside the index. Unit: bytes.
     taken: AtomicI64,
     outside_index: AtomicI64,
-    /// The disk space that deleting all keys would need. See `KeyCosts`.
+    /// The disk space that deleting all keys would need, in bytes. See `KeyCosts`.
     deletion_disk: AtomicI64,
     is_stopping: Mutex<bool>,
     stop: Condvar,
@@ -85,7 +86,8 @@ impl MemoryLimit {
         self.missing_prev_revision.store(revision, Ordering::Relaxed);
     }
 
-    /// Whether the feed may lack a value that was replaced after this revision.
+    /// Whether the feed (the in-memory ring of recent revisions) may lack a value that was replaced
+    /// after this revision.
     pub(super) fn feed_lacks_values_of(&self, revision: i64) -> bool {
         revision < self.missing_prev_revision.load(Ordering::Relaxed)
     }

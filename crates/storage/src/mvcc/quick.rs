@@ -108,7 +108,7 @@ impl Reader {
             }
             uncompressed = uncompressed.saturating_add(entry.size());
             // The cache may evict a row before the read runs, so a cached row only counts if the
-            // index also has its address.
+            // index also has the address of its value.
             let is_cached = !entry.is_only_on_disk() && self.state.memory.cache.has(entry.at());
             uncompressed > QUICK_UNCOMPRESSED || !is_cached && !entry.is_in_memory()
         };

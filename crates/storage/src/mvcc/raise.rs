@@ -24,12 +24,13 @@ const FILE: &str = "restored";
 /// many revisions between two saves to its backup repository.
 const STEP: i64 = 1_000_000_000;
 
-/// A clock value from this limit on is treated as wrong. It would leave too few of the revisions
-/// that JavaScript and jq can represent exactly. Unit: microseconds since 1970.
+/// The clock supplies the raised revision. A clock value at or above this limit is treated as
+/// wrong, because it would leave too few of the revisions that JavaScript and jq can represent
+/// exactly. Unit: microseconds since 1970.
 const CLOCK_MAX: i64 = 1 << 52;
 
-/// The marker of a restored or recovered member, which must not serve clients before its cluster
-/// has raised the revision.
+/// The contents of the marker file of a restored or recovered member. Such a member must not serve
+/// clients until its cluster has raised the revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PendingRaise {
     /// The index of the last log entry that the restore or recovery tool has written.
@@ -90,7 +91,8 @@ impl PendingRaise {
         }
     }
 
-    /// Whether the state has already applied a raise that fulfills this marker.
+    /// Whether the state has already applied the raise of the revision that this marker file asks
+    /// for.
     #[must_use]
     pub fn is_done(self, reader: &Reader) -> bool {
         self.is_fulfilled_by(reader.raised(), reader.revision())
@@ -128,7 +130,7 @@ impl Raised {
 }
 
 impl Reader {
-    /// The last raise of the revision.
+    /// The last raise of the revision after a restore or recovery, if there was one.
     pub fn raised(&self) -> Option<Raised> {
         Raised::decode(&self.storage_uuid(RAISE_MARK)?)
     }
@@ -138,7 +140,8 @@ impl Reader {
     pub fn fingerprint_at(&self, index: u64) -> Option<StateFingerprint> {
         let at = self.state.journal.lock().after_entry(index)?;
         let raised_from = match self.raised() {
-            // The state records only the latest raise, so the raise in force at `index` is unknown.
+            // The state records only the latest raise of the revision, so the last raise up to
+            // `index` is unknown.
             Some(raised) if raised.index > index => return None,
             raised => raised.map_or(0, |raised| raised.from),
         };
@@ -147,9 +150,9 @@ impl Reader {
     }
 }
 
-/// Returns the revision to raise to. No cluster creates one revision per microsecond, so a correct
-/// clock in microseconds is above all earlier revisions, including revisions that are in no backup
-/// repository.
+/// Returns the revision to raise to. No cluster creates as much as one revision per microsecond, so
+/// a correct clock in microseconds is above all earlier revisions, including revisions that are in
+/// no backup repository.
 fn target(known: i64, clock: i64) -> i64 {
     if known < clock && clock < CLOCK_MAX { clock } else { known.saturating_add(STEP) }
 }

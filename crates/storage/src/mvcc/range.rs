@@ -1,6 +1,6 @@
 //! Answers range requests: selects, filters, sorts, limits and strips keys as etcd does. Reads the
-//! disk only for revisions that are older than the feed, and for values that were evicted from
-//! memory.
+//! disk only for revisions that are no longer in the feed (the in-memory ring of recent revisions),
+//! and for values that were evicted from memory.
 
 use std::cmp::Ordering;
 

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use kelson_api::Error;
 use parking_lot::{Condvar, Mutex};
 
-/// Maximum number of earlier compactions that stay scheduled while pins delay them.
+/// Maximum number of earlier compactions that stay scheduled while pins (readers of old revisions)
+/// delay them.
 const EARLIER_MAX: usize = 1024;
 
 /// The compaction revision, the remaining work, and the pins that delay it.
@@ -24,12 +25,12 @@ pub(crate) struct CompactionSchedule {
 struct PendingCompaction {
     /// Revision of the newest scheduled compaction. It is never above `compacted`.
     wanted: i64,
-    /// The unfinished compactions before `wanted`. Overlapping pins could delay the newest
-    /// compaction forever, so these earlier compactions run in the meantime.
+    /// The unfinished compactions to revisions below `wanted`. Overlapping pins could delay the
+    /// newest compaction forever, so these earlier compactions run in the meantime.
     earlier: BTreeSet<i64>,
     /// Revision of the last compaction whose rows were all passed to the persister.
     done: i64,
-    /// Number of pins by revision.
+    /// For each pinned revision, the number of readers that protect it from compaction.
     pins: BTreeMap<i64, usize>,
     stop: bool,
     /// Number of times that the state was replaced.
@@ -90,7 +91,7 @@ impl CompactionSchedule {
         if revision < self.removed.load(Ordering::Acquire) { Err(Error::Compacted) } else { Ok(()) }
     }
 
-    /// Puts a compaction into force for readers and wakes the compaction thread.
+    /// Makes reads below `revision` fail as compacted, and wakes the compaction thread.
     pub(crate) fn schedule(&self, revision: i64) {
         let mut work = self.work.lock();
         self.compacted.store(revision, Ordering::Release);
@@ -121,8 +122,8 @@ impl CompactionSchedule {
         self.changed.notify_all();
     }
 
-    /// Stops the compaction thread after its current slice. An unfinished compaction resumes when
-    /// the store is next opened.
+    /// Stops the compaction thread after its current batch of rows. An unfinished compaction
+    /// resumes when the store is next opened.
     pub(crate) fn stop(&self) {
         self.work.lock().stop = true;
         self.changed.notify_all();
@@ -199,7 +200,7 @@ impl CompactionSchedule {
         self.work.lock().epoch
     }
 
-    /// Sleeps between slices. Returns false if the thread has to stop.
+    /// Sleeps between two batches of a compaction. Returns false if the thread has to stop.
     pub(super) fn pause(&self, length: Duration) -> bool {
         let until = Instant::now() + length;
         let mut work = self.work.lock();

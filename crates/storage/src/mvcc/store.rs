@@ -1,6 +1,6 @@
 //! The only writer of the state. It applies log entries in memory and hands the changes of each
-//! entry to the persister as one delta. It waits for the disk only when the persister's queue is
-//! full.
+//! entry (its delta) to the persister, which writes them to disk. It waits for the disk only when
+//! the persister's queue is full.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,7 +35,7 @@ use crate::base::types::{
     Delta, Fatal, HashChain, LogId, MetaChange, Outcome, Position, RevisionKey, Rules, etcd_mark,
 };
 
-/// Memory of a delta without its rows. Unit: bytes.
+/// Memory of a `Delta` (the changes of one log entry) without its rows. Unit: bytes.
 const DELTA_COST: usize = 128;
 /// The scratch buffer is freed after a log entry if it has grown beyond this size. Unit: bytes.
 const SCRATCH_MAX: usize = 1 << 20;
@@ -118,7 +118,9 @@ impl Store {
             let outcome =
                 apply(&self.state, command, is_awaited(command), &mut delta, &mut self.scratch)?;
             if delta.meta.len() > known {
-                // The removal of a lease gets the position of the revision that deletes its keys.
+                // If the command created a revision, its table changes get the position of that
+                // revision. So the removal of a lease has the same position as the deletion of its
+                // keys.
                 let entry = if outcome.revision > before { 0 } else { id.index };
                 let at = Position { revision: outcome.revision, entry };
                 let digest = self.state.tables_digest();
@@ -162,8 +164,8 @@ impl Store {
         let (row, mark) = etcd_mark(id);
         delta.meta.push(MetaChange::MemberUuid(row, mark.clone()));
         let mut cluster = self.state.cluster.write();
-        // The mark and the membership change under one lock, so that no reader sees a mark that
-        // does not match the membership.
+        // The `etcd_mark` row and the membership are updated under one lock, so that no reader sees
+        // a mark that does not match the membership.
         cluster.uuids.insert(row, mark);
         cluster.membership = Some((id, membership.clone()));
         drop(cluster);

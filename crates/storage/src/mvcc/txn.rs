@@ -33,8 +33,8 @@ impl SelectedBranch {
     }
 
     /// Updates the metrics as etcd does: each compare counts as a range, and the transaction is
-    /// counted only if this member runs more than one of its operations. This member runs the range
-    /// operations only if a client waits for the reply.
+    /// counted only if this member executes more than one of its operations. This member runs the
+    /// range operations only if a client waits for the reply.
     pub(super) fn count(&self, state: &State, txn: &TxnRequest, is_awaited: bool) {
         if self.count_operations(state, txn, is_awaited) > 1 {
             count(&state.counters.txns, 1);
@@ -222,7 +222,7 @@ pub(crate) fn check_lease(state: &State, request: &PutRequest) -> Result<(), Err
     Ok(())
 }
 
-/// Runs the selected operations, which were checked before.
+/// Runs the operations of the selected branch. The caller has already checked them.
 pub(crate) fn run(
     writer: &mut CommandWriter<'_>,
     txn: &TxnRequest,
@@ -268,7 +268,7 @@ pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 
-/// Runs a put that was checked before.
+/// Runs a put that the caller has already checked.
 pub(crate) fn put(
     writer: &mut CommandWriter<'_>,
     request: &PutRequest,

@@ -15,8 +15,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A cached row is evicted after it has not been read for one to two of these intervals.
 const CACHE_AGE: Duration = Duration::from_secs(10);
-/// Each eviction goes below the memory limit by the limit divided by this number, so that not every
-/// write causes a walk over all keys.
+/// An eviction frees more than necessary, so that not every write causes a walk over all keys. The
+/// extra amount is the memory limit divided by this number.
 const FREED_PART: i64 = 16;
 
 /// Number of checks that are skipped after a walk has failed to free enough memory, unless the
@@ -24,7 +24,9 @@ const FREED_PART: i64 = 16;
 /// but it is also possible that only keys are left, so that another walk would free nothing.
 const CHECKS_SKIPPED: u32 = 25;
 
-/// Evicts values by walking over the blocks of the index, and runs the locator and the scrubber.
+/// Evicts values by walking over the blocks of the index, and runs two background scans: the
+/// locator, which replaces long values by their file addresses, and the scrubber, which verifies
+/// values.
 #[derive(Default)]
 pub(crate) struct Unloader {
     /// The block where the next walk begins.
@@ -39,8 +41,8 @@ pub(crate) struct Unloader {
 }
 
 impl Unloader {
-    /// Runs one step of the locator and one of the scrubber. Returns true if either may have more
-    /// work.
+    /// Runs one step of each background scan: the locator, which finds the file addresses of
+    /// values, and the scrubber, which verifies values. Returns true if either may have more work.
     fn step(&mut self, state: &State) -> bool {
         self.locator.step(state) | self.scrubber.step(state)
     }

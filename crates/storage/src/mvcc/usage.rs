@@ -9,11 +9,13 @@ use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 
-/// Maximum number of groups with their own statistics. The keys of further groups are counted under
-/// their kind only.
+/// Maximum number of groups with their own statistics. A group is a key prefix such as a Kubernetes
+/// resource with its namespace. The keys of further groups are counted only under their kind, the
+/// shorter prefix without the namespace.
 const GROUPS_MAX: usize = 32_768;
-/// Maximum number of kinds that collect the keys of groups beyond `GROUPS_MAX`. The keys of further
-/// kinds are counted without a prefix.
+/// Maximum number of kinds (short key prefixes, such as a Kubernetes resource) with their own
+/// statistics for the keys of groups beyond `GROUPS_MAX`. The keys of further kinds are counted
+/// without a prefix.
 const KINDS_MAX: usize = 1024;
 /// Maximum length of a prefix for which statistics are kept. Unit: bytes.
 const PREFIX_MAX: usize = 256;
@@ -79,7 +81,8 @@ impl AddAssign for Figures {
 #[derive(Clone, Debug, Default)]
 pub struct Usage {
     groups: ByPrefix,
-    /// Statistics by kind for the keys whose group did not fit into `groups`.
+    /// Statistics for the keys whose group did not fit into `groups`, by kind (a shorter key
+    /// prefix).
     ungrouped: ByPrefix,
     /// Statistics for the keys that fit into neither `groups` nor `ungrouped`.
     others: Figures,
@@ -121,8 +124,8 @@ impl Usage {
     fn add(&mut self, key: &[u8], change: Figures) {
         self.total += change;
         let (kind, group) = kind_and_group(key);
-        // A broader bucket that is in use may already count earlier revisions of this key, so no
-        // narrower bucket is created for the key.
+        // If the bucket of a shorter prefix is in use, it may already count earlier revisions of
+        // this key. No bucket for a longer prefix is then created for the key.
         if self.groups.add_to(group, change) || self.ungrouped.add_to(kind, change) {
             return;
         }
@@ -249,7 +252,8 @@ mod tests {
         }
     }
 
-    /// Buckets become free here while keys that did not get a bucket of their own still exist.
+    /// In this test, buckets become free while some existing keys are still without a bucket of
+    /// their own.
     #[test]
     fn full_tables_stay_bounded_and_exact() {
         let mut usage = Usage::default();

@@ -35,8 +35,9 @@ pub struct StateView {
 pub struct ViewRows {
     persister: Arc<Persister>,
     revision: i64,
-    /// The revision of etcd's marker row, if the view is for a member that runs etcd. An empty row
-    /// with this revision is inserted among the stored rows.
+    /// The revision of etcd's marker row (a row without a key that a restore by etcd leaves
+    /// behind), if the view is for a member that runs etcd. An empty row with this revision is
+    /// inserted among the stored rows.
     pub(crate) marker: Option<i64>,
     /// Rows on disk that are not part of the view, in order.
     left_out: Arc<Vec<RevisionKey>>,
@@ -83,7 +84,7 @@ impl StateView {
             let Tables { scheduled_compaction, finished_compaction, .. } = view.tables;
             let unfinished = scheduled_compaction.filter(|at| Some(*at) > finished_compaction);
             let Some(compacted) = unfinished else { return Ok((view, pin)) };
-            // The log entry of the pinned compaction may not have reached the persister yet.
+            // The log entry of the compaction to `pinned` may not have reached the persister yet.
             if compacted < pinned {
                 std::thread::sleep(RETRY_PAUSE);
                 continue;
@@ -116,8 +117,8 @@ impl ViewRows {
         Self { persister, revision, marker: None, left_out: Arc::default(), guard }
     }
 
-    /// Returns the rows before the pinned `revision` that are not visible to a read at that
-    /// revision.
+    /// Returns the rows that were superseded by the pinned `revision`, so that a read at that
+    /// revision does not see them.
     fn superseded(&self, state: &State, revision: i64) -> Result<Vec<RevisionKey>, Fatal> {
         let mut found = Vec::new();
         Self { revision: revision - 1, ..self.clone() }.for_each(|rows| {

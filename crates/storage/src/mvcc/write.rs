@@ -18,13 +18,14 @@ use crate::base::types::{Delta, Fatal, FeedEvent, MetaChange, RevisionKey, Row};
 
 /// Memory overhead of a row in the persister's queue, in addition to its length. Unit: bytes.
 const ROW_COST: usize = 96;
-/// A command reads about this many bytes of the values that it replaces from the page cache, to
-/// provide `prev_kv` in watch events. Watchers read any further previous values themselves.
-/// Unit: bytes.
+/// The approximate limit on the bytes of previous values that one command reads from the page
+/// cache, to provide `prev_kv` in watch events. Watchers read any further previous values
+/// themselves. Unit: bytes.
 const UNCOMPRESSED_MAX: usize = 1 << 20;
 
-/// A revision in the feed may have one event for this many bytes of the memory limit for keys. An
-/// event takes about 400 bytes, so one revision takes at most a tenth of that limit.
+/// The maximum number of events of one revision in the feed is the memory limit for keys divided by
+/// this number. An event takes about 400 bytes, so one revision takes at most a tenth of that
+/// limit. Unit: bytes.
 const KEY_BYTES_PER_EVENT: i64 = 4096;
 const EVENTS_MIN: i64 = 16_384;
 /// A log entry is passed to the persister in parts of at most `PART_ROWS` rows and about
@@ -335,7 +336,8 @@ impl<'a> CommandWriter<'a> {
         self.state.persister().push_up_to(part, complete)
     }
 
-    /// Returns the number of changes at which a revision becomes too large for the feed.
+    /// Returns the number of changes at which a revision becomes too large for the feed (the
+    /// in-memory ring of recent revisions).
     fn events_max(&self) -> i64 {
         (self.state.memory.keys_max / KEY_BYTES_PER_EVENT).max(EVENTS_MIN)
     }

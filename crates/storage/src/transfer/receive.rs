@@ -34,15 +34,17 @@ use crate::mvcc::maintenance::StoreMaintenance;
 /// Batches are large because each flush costs several fsyncs.
 const STEP_PAIRS: usize = 32_768;
 const STEP_BYTES: usize = 8 << 20;
-/// Written rows may occupy up to this multiple of sled's cache size, if the memory limit allows it.
-/// Freeing that memory requires reopening the database, which gets slower as the database grows.
+/// While a state is received, written rows may occupy memory up to this multiple of sled's cache
+/// size, if the memory limit allows it. Freeing that memory requires reopening the database, which
+/// gets slower as the database grows.
 const WRITTEN_CACHES: u64 = 8;
 
 /// A function that opens the database of a `GenerationDraft`. It is called again each time the
 /// database is reopened.
 type OpenDatabase = Box<dyn FnMut() -> Result<Box<dyn Backend>, EngineError> + Send>;
 
-/// A generation that is being filled. Dropping it removes its files.
+/// A generation (a complete copy of the database) that is being filled. Dropping it removes its
+/// files.
 pub(crate) struct GenerationDraft {
     pub(crate) state_dir: StateDir,
     pub(crate) dir: PathBuf,
@@ -56,8 +58,8 @@ pub(crate) struct GenerationDraft {
 }
 
 impl GenerationDraft {
-    /// Creates a draft in the directory that `dir` returns. `dir` is called only after the claim to
-    /// create a generation has been taken, because the current generation can change until then.
+    /// Creates a draft in the directory that `dir` returns. `dir` is called only after the
+    /// `GenerationClaim` has been taken, because the current generation can change until then.
     fn new(
         state_dir: &StateDir,
         written_bytes: u64,

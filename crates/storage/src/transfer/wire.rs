@@ -13,7 +13,8 @@ use crate::backend::pointer::{self, Pointer};
 use crate::base::compressed::{CompressedValue, DICTIONARY_MAX, Dictionary};
 use crate::base::types::{HashChain, LogId};
 
-/// The newest version of the pairs in a transfer that this store sends and receives.
+/// The newest version of the encoding of pairs in a transfer. This store can both send and receive
+/// it.
 pub const TRANSFER_VERSION: u32 = 4;
 /// The last transfer version without compressed values. Every member can receive this version.
 pub(super) const PLAIN_VERSION: u32 = 3;

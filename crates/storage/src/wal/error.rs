@@ -80,18 +80,19 @@ pub enum LogError {
         /// The configured length.
         bytes: u64,
     },
-    /// The entries were purged, or a truncation would go below the purge mark.
+    /// The entries were purged, or a truncation would go below the purge mark (the last purged
+    /// entry).
     #[error("log index {index} lies below the purge mark {}", purged.index)]
     Purged {
         /// The requested index.
         index: u64,
-        /// The purge mark.
+        /// The purge mark: the ID of the last purged entry.
         purged: LogId,
     },
     /// The entry does not continue the log.
     #[error("log entry {entry:?} does not continue the log, which ends with {last:?}")]
     OutOfOrder {
-        /// The end of the log before the entry.
+        /// The ID of the last entry in the log, which the rejected entry would have followed.
         last: LogId,
         /// The first entry whose index or term does not follow from the entry before it.
         entry: LogId,

@@ -19,7 +19,7 @@ pub struct LogSummary {
     pub vote: Option<Bytes>,
     /// The purge mark: all entries up to here were purged. Index 0 means none.
     pub purged: LogId,
-    /// The last entry, or the purge mark.
+    /// The last entry or, if the log is empty, the last purged entry.
     pub last: LogId,
     /// Number of segments. 0 means that there is no log.
     pub segments: usize,

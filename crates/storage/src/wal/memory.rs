@@ -44,8 +44,8 @@ pub(super) struct Memory {
     pub(super) committed: LogId,
     pub(super) has_vote: bool,
     pub(super) closed: bool,
-    /// The number of the newest append or truncation, and the number of the newest append or
-    /// truncation that has been written to the files.
+    /// The sequence numbers of two operations: the newest append or truncation, and the newest one
+    /// that has been written to the files.
     last_operation: u64,
     last_written_operation: u64,
     /// The operation number and the index of each truncation that is not yet in the files. Until a
@@ -192,8 +192,8 @@ impl Memory {
     }
 
     /// Removes and returns the oldest segments that have no live entries. The active segment always
-    /// stays. `purged` must be the purge mark that is on disk, because `self.purged` may come from
-    /// a purge that is still queued.
+    /// stays. `purged` must be the last purged index according to the files, because `self.purged`
+    /// may come from a purge that is still queued.
     pub(super) fn retire(&mut self, purged: u64) -> Vec<Segment> {
         let mut retired = Vec::new();
         while self.segments.len() > 1
@@ -236,8 +236,8 @@ impl Memory {
         self.segments.iter().filter_map(of_segment).sum()
     }
 
-    /// Returns the ID of the entry or of the purge mark at `index`. If nothing was ever purged, the
-    /// purge mark is at index 0, so index 0 has an ID too.
+    /// Returns the ID of the entry or of the purge mark (the last purged entry) at `index`. If
+    /// nothing was ever purged, the purge mark is at index 0, so index 0 has an ID too.
     pub(super) fn id_at(&self, index: u64) -> Option<LogId> {
         if index == self.purged.index {
             return Some(self.purged);

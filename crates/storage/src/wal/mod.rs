@@ -318,17 +318,18 @@ impl Log {
         self.purged().index + 1
     }
 
-    /// ID of the last entry, durable or not, or the purge mark if the log is empty.
+    /// ID of the last entry, durable or not, or of the last purged entry if the log is empty.
     pub fn last_id(&self) -> LogId {
         self.0.shared.memory.lock().last
     }
 
-    /// The purge mark. Index 0 means that nothing was ever purged.
+    /// The purge mark: the ID of the last purged entry. Index 0 means that nothing was ever purged.
     pub fn purged(&self) -> LogId {
         self.0.shared.memory.lock().purged
     }
 
-    /// ID of the entry (or purge mark) at this index, without reading its payload.
+    /// ID of the entry at this index, without reading its payload. The last purged entry still has
+    /// an ID.
     pub fn id_at(&self, index: u64) -> Option<LogId> {
         self.0.shared.memory.lock().id_at(index)
     }

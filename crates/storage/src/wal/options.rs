@@ -21,7 +21,8 @@ const FIRST_SEGMENT_BYTES: u64 = 4 << 20;
 const VOLUME_PART: u64 = 32;
 /// Lower limit for segments that [`VOLUME_PART`] shortens. Unit: bytes.
 const SMALL_SEGMENT_BYTES: u64 = 4 << 20;
-/// Upper limit of the space at the end of a segment that entries leave free for votes. Unit: bytes.
+/// Upper limit of the space that is reserved for votes at the end of a segment. Entries never use
+/// that space. Unit: bytes.
 const RESERVE_BYTES_MAX: u64 = 64 << 10;
 
 /// Settings for opening a log.

@@ -176,8 +176,8 @@ pub(super) fn load_any(
 /// Describes where the valid records of a segment end.
 struct SegmentEnd {
     position: usize,
-    /// Offset at which the write of the last record began. Everything before it was durable when
-    /// that record was written.
+    /// Offset at which the write that contains the last record began. Everything before it was
+    /// durable when that record was written.
     last_write: usize,
     /// The last record is a close record.
     closed: bool,
@@ -295,8 +295,8 @@ fn wipe(active: &ActiveSegment, path: &Path, torn: &[Range<usize>]) -> Result<()
 #[derive(Default)]
 struct Replay {
     segments: VecDeque<Segment>,
-    /// Entries up to this index are missing from the files. Once all records are read, the purge
-    /// mark must be at or above this index.
+    /// Entries up to this index are missing from the files. Once all records are read, the last
+    /// purged index must be at or above this index.
     missing_up_to: u64,
     /// The ID of the last entry read so far. While its index equals `missing_up_to`, its term is
     /// unknown and is set to 0, until a purge record supplies the term.

@@ -17,7 +17,7 @@ use super::segment::{SPARES_MAX, Segment, UNFINISHED_NAME, spare_name};
 
 /// The number of zero bytes written between two syncs while a spare is filled. The step is small,
 /// so that the log writer's own fdatasync does not wait long for the disk. Once the log writer is
-/// waiting for this spare, the rest is covered by a single sync.
+/// waiting for this spare, the remaining zeros are written with a single sync at the end.
 const FILL_STEP_BYTES: usize = 1 << 20;
 
 /// Pause after a failed attempt to create or remove a file. The usual cause is a full disk.
@@ -42,8 +42,8 @@ struct SparesState {
     retired: VecDeque<Segment>,
     /// Path of a spare that the writer has taken but not yet renamed.
     taken: Option<PathBuf>,
-    /// The length of the spare that the writer waits for when an entry needs a longer segment than
-    /// usual, and 0 otherwise. Unit: bytes.
+    /// If an entry needs a longer segment than usual, the length of the spare segment that the
+    /// writer is waiting for. Otherwise 0. Unit: bytes.
     long_bytes: u64,
     /// True while the writer waits for a spare because none was ready.
     is_awaited: bool,

@@ -36,8 +36,8 @@ const BATCH_BYTES_MAX: usize = 16 << 20;
 /// The size of a page in the kernel's page cache.
 const PAGE_BYTES: u64 = 4096;
 
-/// The maximum size of a vote. The segment header, the vote and the purge mark must all fit into
-/// the first block of a segment.
+/// The maximum size of a vote. The segment header, the vote and the ID of the last purged entry
+/// must all fit into the first block of a segment.
 pub(super) const VOTE_BYTES_MAX: usize = 1024;
 const _: () = assert!(SEGMENT_HEADER + 3 * RECORD_HEADER + VOTE_BYTES_MAX <= HEAD_BYTES);
 
@@ -305,8 +305,8 @@ impl LogWriter {
         }
     }
 
-    /// Adds the commit hint to the buffer if it has advanced, so that the hint is stored by a write
-    /// that happens anyway.
+    /// Adds the commit hint (the highest entry known to be committed) to the buffer if it has
+    /// advanced, so that the hint is stored by a write that happens anyway.
     fn stage_committed(&mut self) {
         let committed = self.shared.memory.lock().committed;
         if committed > self.committed && committed <= self.last && self.fits(0, true) {
@@ -360,9 +360,9 @@ impl LogWriter {
         }
     }
 
-    /// Waits for a spare segment. Until one is ready, votes are written into the reserve, because a
-    /// member with a full disk must not block an election. Purges are written too, because they
-    /// free space.
+    /// Waits for a spare segment. Until one is ready, votes are written into the space reserved at
+    /// the end of the active segment, because a member with a full disk must not block an election.
+    /// Purges are written too, because they free space.
     fn wait_for_spare(&mut self, bytes: u64) -> Result<Spare, LogError> {
         loop {
             if let Some(spare) = self.shared.spares.take(bytes, Duration::from_millis(50)) {
@@ -385,8 +385,8 @@ impl LogWriter {
                 self.encode((RecordType::Vote, 0), LogId::default(), &vote);
                 self.staged_vote(vote, done);
             }
-            // Write the commit record into the reserve too. Applying entries waits for this record,
-            // and a later entry may free disk space once it is applied.
+            // Write the commit record into the segment's reserved space too. Applying entries waits
+            // for this record, and a later entry may free disk space once it is applied.
             Operation::Committed { id, done } if id <= self.last && self.fits(0, false) => {
                 self.encode((RecordType::Committed, 0), id, &[]);
                 self.callbacks.push(done);

@@ -1,4 +1,4 @@
-//! Tests that the hash that is computed with a snapshot file matches that file, even if the store
+//! Tests that the hash computed while writing a snapshot file matches that file, even if the store
 //! changes in the meantime. Backups are verified with this hash.
 
 use std::io;

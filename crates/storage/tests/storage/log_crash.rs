@@ -1,6 +1,6 @@
-//! Simulates a power cut between any two calls to the disk. The log must always open again, with
-//! everything that was acknowledged, and otherwise only with operations that were requested, in
-//! their order.
+//! Simulates a power cut between any two calls to the disk. The log must always open again, and
+//! must contain every acknowledged operation. Any further operations in it must have been
+//! requested, and must be in their original order.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};

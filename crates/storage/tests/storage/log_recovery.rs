@@ -50,7 +50,8 @@ fn recovers(disk: &SimDisk, case: &str) -> u64 {
     let bytes = |index| if index <= DURABLE { 40 } else { 300 };
     let mut expected: Vec<_> = (1..=last).map(|index| entry(1, index, bytes(index))).collect();
     assert_eq!(all(&opened.log), expected, "{case}");
-    // Append a short entry. The old bytes after it in the file must not become valid records again.
+    // Append a short entry. The stale bytes that follow it in the file must not become valid
+    // records again.
     expected.push(entry(2, last + 1, 3));
     append(&opened.log, vec![entry(2, last + 1, 3)]);
     // Reopen the log both without and with the close record of a clean shutdown.

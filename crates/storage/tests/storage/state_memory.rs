@@ -102,7 +102,8 @@ fn a_huge_deletion_bypasses_the_feed_and_loses_no_event() {
         fixture.entry((first..first + 1000).map(|number| put_op(&key(number), "v")).collect());
     }
     let before = fixture.reader.revision();
-    // The deletion replaces a row of its own entry, and another command follows it.
+    // The deletion removes a key that the same log entry has just written, and another command
+    // follows the deletion.
     fixture.entry(vec![put_op(&key(7), "new"), delete_op("k", "l"), put_op(&key(8), "again")]);
     assert!(matches!(fixture.reader.feed().recent(before + 1), RecentRevisions::TooOld));
     for _ in 0..2 {

@@ -1,4 +1,5 @@
-//! The figures by prefix equal a full count. `KELSON_USAGE_KEYS` sets the number of keys.
+//! Tests that the usage statistics by prefix match a count over all keys. `KELSON_USAGE_KEYS` sets
+//! the number of keys.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,8 @@ fn kept(reader: &Reader) -> ByPrefix {
         .collect()
 }
 
-/// Reads all keys, and takes each for the only revision that is left of it.
+/// Computes the usage statistics by reading all keys. Assumes that only the newest revision of each
+/// key is left.
 fn counted(reader: &Reader) -> ByPrefix {
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let mut sums = ByPrefix::new();

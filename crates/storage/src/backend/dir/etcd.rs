@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use super::files::{is_absent, is_there, names};
 use crate::base::error::OpenError;
 
-/// The contents of the placeholder file `snap/db`, which stands where etcd keeps its database.
+/// The contents of the placeholder file `snap/db`, which Kelson writes at the path of etcd's
+/// database.
 pub const PLACEHOLDER: &[u8] =
     b"This is no database and no backup: the member runs Kelson. Use `etcdctl snapshot save`.\n";
 
@@ -17,8 +18,9 @@ pub const RECORD_FILE: &str = "rollback-window";
 /// The name of Kelson's log directory while etcd's log occupies `wal`. The two logs cannot share a
 /// directory, because etcd would delete Kelson's files.
 pub const KELSON_LOG_DIR: &str = "wal.kelson";
-/// The name of a marker file in etcd's log directory. The file makes etcd assume that a log exists,
-/// so etcd fails to start if the directory has no real log file.
+/// The name of a marker file in etcd's log directory. The marker makes etcd assume that a log
+/// exists. So etcd fails to start, instead of creating a new log, if the directory has no real log
+/// file.
 pub const NOTE_FILE: &str = "taken-over-by-kelson.wal";
 
 /// Returns the directory of Kelson's log within `member_dir`: `wal.kelson` if that exists, and
@@ -30,8 +32,8 @@ pub fn log_dir(member_dir: &Path) -> PathBuf {
     if beside.try_exists().unwrap_or(true) { beside } else { member_dir.join("wal") }
 }
 
-/// Renames `wal.kelson` to `wal` once the rollback window has ended. The log stays in `wal.kelson`
-/// if `wal` is a mount point or contains other files.
+/// Renames `wal.kelson` to `wal` once the member can no longer roll back to etcd. The log stays in
+/// `wal.kelson` if `wal` is a mount point or contains other files.
 pub(super) fn move_log_into_place(member_dir: &Path) -> Result<(), OpenError> {
     let beside = member_dir.join(KELSON_LOG_DIR);
     let usual = member_dir.join("wal");

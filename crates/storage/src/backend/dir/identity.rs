@@ -25,8 +25,8 @@ pub struct Identity {
 /// The member to which the Kelson files in a data directory belong, if any.
 #[derive(Debug)]
 pub enum Owner {
-    /// The directory has no Kelson files, or only those that a first start writes before the
-    /// cluster ID and member ID are known.
+    /// The directory has no Kelson files, or only the files from an early stage of a first start,
+    /// before the cluster ID and member ID are known.
     Nobody,
     /// The files belong to the member that the identity file names.
     Member,

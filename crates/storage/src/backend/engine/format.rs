@@ -163,7 +163,7 @@ fn parse_records(mut rest: &[u8]) -> Option<Vec<Record>> {
     while !rest.is_empty() {
         let leaf_id = take_number(&mut rest)?;
         let collection = take_number(&mut rest)?;
-        // The first byte of a location is the number of the slab plus one.
+        // The first byte of a leaf's encoded location is the number of the slab plus one.
         let location = take_number(&mut rest)?;
         let slot = match ((location >> 56) as u8).checked_sub(1) {
             Some(slab) => Some(Slot { bytes: slot_bytes(slab)?, number: location << 8 >> 8 }),

@@ -33,9 +33,9 @@ pub(crate) struct EngineError {
     pub(crate) cause: String,
 }
 
-/// The operating system errors that damaged contents of a directory can cause: a file is missing or
-/// has the wrong type, or damaged data leads to an invalid offset. No other operating system error
-/// is evidence of damage.
+/// The operating system errors that can result from a damaged directory: a file is missing or has
+/// the wrong type, or damaged data leads to an invalid offset. No other operating system error is
+/// evidence of damage.
 const CONTENT_ERRNOS: [Errno; 5] =
     [Errno::NOENT, Errno::NOTDIR, Errno::ISDIR, Errno::INVAL, Errno::OVERFLOW];
 
@@ -72,13 +72,13 @@ pub(crate) enum Values {
     /// Every value is read and verified, but a row with a compressed value is returned as a
     /// pointer.
     Check,
-    /// Values need not be read, so a row may be returned as a pointer. `keys::check_scanned`
-    /// decodes both complete rows and pointers.
+    /// Values need not be read, so a row may be returned as a pointer into a value file.
+    /// `keys::check_scanned` decodes both complete rows and pointers.
     Skip,
 }
 
-/// A long row in its stored form: the pointer from the tree, and the compressed value from the
-/// value file.
+/// A row whose value is too long for sled's tree, in its stored form: the pointer from the tree,
+/// and the compressed value from the value file.
 pub(crate) struct CompressedRow {
     pub(crate) pointer: Bytes,
     pub(crate) value: CompressedValue,
@@ -98,7 +98,7 @@ pub(crate) type SharedFiles = BTreeMap<u64, Arc<SharedFile>>;
 pub(crate) struct Moved {
     pub(crate) keys: Vec<Vec<u8>>,
     pub(crate) bytes: usize,
-    /// True if this step finished collecting its value file.
+    /// True if this step finished the garbage collection of its value file.
     pub(crate) ends_file: bool,
 }
 
@@ -107,8 +107,8 @@ pub(crate) trait Backend: Send {
     /// Writes all pairs atomically. They become durable at the next `flush`.
     fn write(&mut self, puts: Vec<Pair>) -> Result<(), EngineError>;
 
-    /// Removes a key and returns its value. For a long row, the returned value is the pointer. The
-    /// removal becomes durable at the next `flush`.
+    /// Removes a key and returns its value. If the value is in a value file, the result is only the
+    /// pointer to it. The removal becomes durable at the next `flush`.
     fn remove(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// Makes all earlier writes durable, either all of them or none. Returns the number of bytes
@@ -124,7 +124,8 @@ pub(crate) trait Backend: Send {
     /// Returns the value of a key.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Like `get`, but with `Values::Skip` a long row may be returned as a pointer.
+    /// Like `get`, but with `Values::Skip` the result may be only a pointer if the value is in a
+    /// value file.
     fn get_with(&mut self, key: &[u8], _: Values) -> Result<Option<Bytes>, EngineError> {
         self.get(key)
     }
@@ -163,8 +164,8 @@ pub(crate) trait Backend: Send {
         SharedFiles::new()
     }
 
-    /// Adopts the shared file state of an earlier handle to the same database, so that the
-    /// addresses returned by that handle stay valid.
+    /// Takes over the shared value files of an earlier handle to the same database, so that the
+    /// value addresses returned by that handle stay valid.
     fn inherit_files(&mut self, _files: SharedFiles) {}
 
     /// Like `write`, but for compressed rows that `scan_compressed` has returned from another
@@ -181,8 +182,8 @@ pub(crate) trait Backend: Send {
     ) -> Result<(), EngineError>;
 
     /// Performs one step of garbage collection in the value files. The space of removed values is
-    /// freed at a later `flush`. Returns `None` if there is nothing to collect. If the disk is
-    /// nearly full, files with less garbage are collected too.
+    /// freed at a later `flush`. Returns `None` if no file has enough garbage. If the disk is
+    /// nearly full, less garbage is enough.
     fn collect(&mut self, _is_full: bool) -> Result<Option<Moved>, EngineError> {
         Ok(None)
     }

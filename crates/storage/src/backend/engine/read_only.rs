@@ -277,8 +277,8 @@ fn read_metadata(dir: &Path, on_damage: OnDamage) -> Result<(Vec<Record>, bool),
 
 /// Scans the slabs for leaves that the `known` records do not list. The slabs also contain outdated
 /// leaves, so the search takes the newest version for each lowest key, and skips leaves that begin
-/// before the previous leaf ends. The caller confirms the result by comparing the rows with the
-/// checkpoint's tally.
+/// before the previous leaf ends. The caller confirms the result by comparing the rows with the row
+/// count and checksum in the checkpoint.
 fn search_slabs(database: &Path, known: &[Record]) -> io::Result<Vec<Record>> {
     let known = known.iter().filter(|record| record.collection == DEFAULT_COLLECTION);
     let known = BTreeMap::from_iter(known.filter_map(|it| Some((&it.low_key, it.slot?))));

@@ -52,7 +52,7 @@ pub(crate) const LOADED_LEAF_BYTES: u64 = 2560;
 pub(crate) const INDEXED_LEAF_BYTES: u64 = 400;
 /// The factor by which sled's cache can underestimate its memory use. sled counts a loaded leaf by
 /// its encoded length, and merges only empty leaves. After compactions, a leaf with one short row
-/// uses this many times the memory that sled counts.
+/// uses this many times as much memory as sled counts for it.
 const CACHE_UNDERCOUNT: u64 = 16;
 /// zstd level: the fastest, because most values are small and written once.
 const ZSTD_LEVEL: i32 = 1;
@@ -311,8 +311,8 @@ impl Backend for SledBackend {
 
 impl Drop for SledBackend {
     fn drop(&mut self) {
-        // `close` has already taken the database out of a handle that had no error. Any other
-        // handle is leaked on purpose, because dropping the database would flush it.
+        // If the handle was closed without an error, `close` has already taken the database.
+        // Otherwise the database is leaked on purpose, because dropping it would flush it.
         std::mem::forget(self.db.take());
     }
 }

@@ -127,9 +127,9 @@ pub(crate) fn rows_from(from: RevisionKey) -> Range<Vec<u8>> {
     row_key(from, false)..vec![ROW + 1]
 }
 
-/// Returns the key range of the rows that belong to a partly written log entry and must be ignored,
-/// given the stored value of the `TALLY` pair. The range is empty if there is no such entry. See
-/// [`Tables::unfinished_after`].
+/// Returns the key range of the rows of a partly written log entry. These rows must be ignored.
+/// `tally` is the stored value of the `TALLY` pair. The range is empty if there is no such entry.
+/// See [`Tables::unfinished_after`].
 pub(super) fn unfinished_rows(tally: Option<Bytes>) -> Range<Vec<u8>> {
     let mut tables = Tables::default();
     // A damaged tally is ignored here, because the scan of the tables reports it.
@@ -167,8 +167,8 @@ pub(crate) fn check_row<'a>(key: &[u8], value: &'a [u8]) -> Result<RowRef<'a>, M
     Ok(RowRef { key: revision, tombstone, kv: verified_payload(key, value)?, whole_len: None })
 }
 
-/// Like `check_row`, but also accepts a pointer, which a scan returns for a row whose value it
-/// skipped.
+/// Like `check_row`, but also accepts a pointer into a value file. A scan returns such a pointer if
+/// it skips a row's value.
 pub(crate) fn check_scanned<'a>(key: &[u8], value: &'a [u8]) -> Result<RowRef<'a>, Malformed> {
     if !pointer::is_pointer(value) {
         return check_row(key, value);
@@ -218,7 +218,7 @@ pub(super) fn verified_payload<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct FileRecord {
     pub(super) len: u64,
-    /// The total length of the file's entries that rows still point to.
+    /// The total length of the live entries in the file: those that a row still points to.
     pub(super) used: u64,
     /// The total uncompressed length of the values that rows still point to.
     pub(super) uncompressed: u64,
@@ -291,7 +291,7 @@ pub(crate) fn encode_meta(change: &MetaChange) -> MetaWrites {
 }
 
 /// The pairs that complete every checkpoint: the applied position, the hash chain at that position,
-/// the format version, and the tally of all rows.
+/// the format version, and the tally (count and checksum) of all rows.
 pub(crate) fn encode_checkpoint(applied: LogId, chain: HashChain, tally: Tally) -> [Pair; 4] {
     let tally_bytes = encode_two(tally.rows, tally.sum);
     [
@@ -321,8 +321,8 @@ pub(crate) fn encode_schema(version: u32) -> Pair {
     (SCHEMA.to_vec(), with_checksum(SCHEMA, &version.to_be_bytes()))
 }
 
-/// Encodes the pair that records that the state was received from another member, and the log
-/// position at which it was received.
+/// Encodes the pair that marks the state as received from another member. `at` is the log position
+/// of the received state.
 pub(crate) fn encode_installed(at: LogId) -> Pair {
     (INSTALLED.to_vec(), with_checksum(INSTALLED, &encode_log_id(at)))
 }

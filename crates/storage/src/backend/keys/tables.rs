@@ -52,8 +52,8 @@ pub struct Tables {
     /// The log position at which the state was last received from another member, or (0, 0) if it
     /// never was.
     pub installed: LogId,
-    /// The total length of the long rows that a state of format version 3 still stores in the tree.
-    /// The current format stores such rows in value files.
+    /// The total length in bytes of the long rows that are still stored in sled's tree, as in
+    /// format version 3. The current format stores such rows in value files.
     pub long_bytes: u64,
 }
 

@@ -172,8 +172,8 @@ fn a_checkpoint_has_these_bytes() {
     );
 }
 
-/// A starting member uses this pair to recognize that it had installed a received state, but exited
-/// before it purged its log.
+/// A starting member uses this pair to detect that it installed a received state, but exited before
+/// it purged its log.
 #[test]
 fn the_origin_of_a_state_has_these_bytes() {
     let (key, value) = encode_installed(LogId { term: 3, index: 9 });

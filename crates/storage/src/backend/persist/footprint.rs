@@ -50,11 +50,11 @@ impl Persister {
         (self.footprint().leaves * INDEXED_LEAF_BYTES).cast_signed()
     }
 
-    /// Returns the free disk space and the size of the whole reserve, or `None` for an in-memory
-    /// database. On top of its base, the reserve has room for the deltas that are not yet
-    /// checkpointed, for `deletion_bytes` of new rows, and for a second copy of the tree. A
-    /// compaction may rewrite every leaf before the old leaves are freed, and a defragmentation
-    /// does so too.
+    /// Returns the free disk space and the reserve that client writes must leave free, or `None`
+    /// for an in-memory database. On top of a base amount, the reserve has room for the deltas that
+    /// are not yet checkpointed, for `deletion_bytes` of new rows, and for a second copy of the
+    /// tree. A compaction may rewrite every leaf before the old leaves are freed, and a
+    /// defragmentation does so too.
     pub(crate) fn disk_space(&self, deletion_bytes: u64) -> Option<DiskSpace> {
         // Load this before measuring the disk, so that a concurrent checkpoint is counted twice
         // rather than not at all.

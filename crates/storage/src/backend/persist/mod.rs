@@ -1,10 +1,10 @@
 //! The persister writes the state to disk in the background. Clients get their responses without
 //! waiting for the persister, because the raft log already has the entries.
 //!
-//! A writer thread takes deltas from a queue, and writes each delta only after its entry is durable
-//! in the log. A checkpoint then makes rows, tables and the applied position durable in one flush.
-//! Old rows are read through a second database handle, and rows that are still queued are read from
-//! memory.
+//! A writer thread takes deltas (the changes of each log entry) from a queue, and writes each delta
+//! only after its entry is durable in the log. A checkpoint then makes rows, tables and the applied
+//! position durable in one flush. Old rows are read through a second database handle, and rows that
+//! are still queued are read from memory.
 //!
 //! The first error or panic of the database ends the process. Nothing is retried: after a failed
 //! flush the database may report success for data that it lost.
@@ -49,15 +49,15 @@ use queue::{
 use reads::ReadHandle;
 pub(crate) use reads::{Scan, Scanned};
 
-/// Limit for deltas that wait to be written. At the limit `push` blocks, which slows down the apply
-/// loop. Unit: bytes. If memory is short, the limit is `written_bytes`.
+/// Size limit of the queue of unwritten changes. At the limit `push` blocks, which slows down the
+/// apply loop. Unit: bytes. If memory is short, the limit is `written_bytes`.
 const QUEUE_BYTES: u64 = 256 << 20;
 /// The queue is also limited to the size of the volume divided by this number, because the log must
 /// keep the entries of all queued deltas. This limit matters only on small volumes.
 const QUEUE_VOLUME_PART: u64 = 8;
-/// The partial deltas of a large entry may fill only the queue's limit divided by this number. Such
-/// entries are mostly deletions, which tend to happen when memory is full, and whose short rows use
-/// twice the memory that is counted for them.
+/// The parts of a large log entry may fill only the queue's limit divided by this number. Such
+/// entries are mostly deletions, which tend to happen when memory is full. Their short rows use
+/// twice as much memory as is counted for them.
 const QUEUE_PARTS_PART: usize = 4;
 /// The maximum number of compaction slices (batches of rows to remove) in the queue. At the limit
 /// `remove_rows` blocks, which slows down the compaction thread.
@@ -555,7 +555,7 @@ impl PersisterStart {
 }
 
 /// Prevents compactions from removing rows from disk. While the guard exists, no row up to the
-/// guard's revision is removed.
+/// revision stored in the guard is removed.
 pub(crate) struct RemovalGuard {
     shared: Arc<PersisterShared>,
     rows: Arc<HeldRows>,

@@ -5,8 +5,8 @@ use super::Persister;
 use super::reads::LocatedRows;
 use crate::base::types::{Fatal, RevisionKey};
 
-/// The most moved rows that are tracked individually, at which point their keys take 16 MiB. Beyond
-/// this number, all rows are treated as moved.
+/// The maximum number of moved rows that are tracked individually. That many keys take 16 MiB.
+/// Beyond this number, all rows are treated as moved.
 const ROWS_MAX: usize = 1 << 20;
 
 /// The rows whose values have moved.

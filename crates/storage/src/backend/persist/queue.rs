@@ -11,14 +11,14 @@ use crate::backend::rewrite::DefragmentError;
 use crate::base::types::{Delta, RevisionKey, Row};
 
 /// The maximum number of rows in one write to the database. Writes are limited because a write
-/// locks all leaves that it changes. A single delta is split only if it is much larger than this
-/// limit.
+/// locks all leaves that it changes. The changes of a single log entry are split only if they are
+/// much larger than this limit.
 pub(super) const BATCH_ROWS: usize = 5_000;
 /// Limit for the bytes in one write to the database.
 pub(super) const BATCH_BYTES: usize = 8 << 20;
 
-/// The writer batches deltas for up to this long, because each database write and each thread
-/// wakeup costs more than a row does. Clients do not wait for this delay.
+/// The writer batches the changes of log entries for up to this long, because each database write
+/// and each thread wakeup costs more than a row does. Clients do not wait for this delay.
 const GATHER_TIME: Duration = Duration::from_millis(100);
 /// Once the queued deltas reach this many bytes, the writer takes them without waiting for
 /// `GATHER_TIME` to pass.
@@ -57,12 +57,12 @@ pub(super) struct Queue {
     pub(super) is_retired: bool,
 }
 
-/// The rows that a `RemovalGuard` keeps on disk for one view of the state: all rows up to
-/// `revision`, apart from those in `except`.
+/// The rows that a `RemovalGuard` protects from compaction while a view of the state reads them:
+/// all rows up to `revision`, apart from those in `except`.
 pub(super) struct HeldRows {
     pub(super) revision: i64,
-    /// The sorted keys of rows up to `revision` that the view does not read, and that may therefore
-    /// be removed.
+    /// The sorted keys of the rows that compactions may remove despite the guard, because the view
+    /// does not read them.
     pub(super) except: Arc<Vec<RevisionKey>>,
 }
 
@@ -88,8 +88,8 @@ pub(super) struct CompactionSlice {
     pub(super) last: bool,
     /// The slice's rows may be removed once this many deltas have been written.
     pub(super) after: u64,
-    /// Among the slice's rows after this revision, only tombstones remain; the other rows were
-    /// already taken out for removal. `i64::MAX` until that happens.
+    /// The slice's rows after this revision were already taken out for removal, except for
+    /// tombstones. `i64::MAX` if no rows were taken out yet.
     pub(super) only_tombstones_after: i64,
 }
 
@@ -99,9 +99,9 @@ impl Queue {
         self.is_stopping || self.is_retired
     }
 
-    /// Takes the next request for the tables without waiting for the deltas before it to be
-    /// written, and returns those unwritten deltas with the request. Returns `None` if there is no
-    /// request, or if the writer has dropped deltas because the log was closed.
+    /// Takes the next request for the tables, even if some deltas that were pushed before the
+    /// request are not written yet. Returns those deltas with the request. Returns `None` if there
+    /// is no request, or if the writer has dropped deltas because the log was closed.
     pub(super) fn take_tables_request_early(&mut self) -> Option<(TablesRequest, Vec<Delta>)> {
         if self.written + self.deltas.len() as u64 != self.pushed {
             return None;
@@ -122,10 +122,10 @@ impl Queue {
         self.tables_requests.pop_front()
     }
 
-    /// Takes the next compaction slice whose rows may be removed now. `scheduled` is the revision
-    /// of the newest compaction whose log entry has been written to the database. Rows must not be
-    /// removed before that entry is written, because the state on disk would still offer their
-    /// revisions to clients.
+    /// Takes the next compaction slice (batch of obsolete rows) that may be removed now.
+    /// `scheduled` is the revision of the newest compaction whose log entry has been written to the
+    /// database. Rows must not be removed before that entry is written, because the state on disk
+    /// would still offer their revisions to clients.
     pub(super) fn take_slice(&mut self, scheduled: i64) -> Option<CompactionSlice> {
         if self.is_stopping {
             return None;
@@ -143,8 +143,8 @@ impl Queue {
             .iter()
             .position(|slice| is_written(slice) && slice.only_tombstones_after > held)?;
         let slice = &mut self.slices[at];
-        // Keep tombstones. Without its tombstone, a row that a guard holds would look like the
-        // key's newest revision to the next start.
+        // Keep tombstones. If a `RemovalGuard` keeps an older row of a deleted key and the
+        // tombstone were removed, the next start would take that row for the key's newest revision.
         let rows = slice.rows.extract_if(.., |(key, tombstone)| key.main > held && !*tombstone);
         let taken = CompactionSlice { rows: rows.collect(), last: false, ..*slice };
         slice.rows.shrink_to_fit();

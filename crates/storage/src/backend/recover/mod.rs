@@ -1,9 +1,9 @@
 //! Reads the state from disk: finds the current generation of the database, and verifies it.
 //! Verifying the values of a large state may be left to the caller.
 //!
-//! Each value has a checksum, and all rows together must match the tally of the last checkpoint.
-//! Reading modifies no file, and the caller decides what to do with a damaged state. A file that
-//! cannot be read is treated neither as damaged nor as missing.
+//! Each value has a checksum, and all rows together must match the tally (row count and checksum)
+//! of the last checkpoint. Reading modifies no file, and the caller decides what to do with a
+//! damaged state. A file that cannot be read is treated neither as damaged nor as missing.
 //!
 //! `state/CURRENT` names the current generation, which is a directory next to that file. All other
 //! generations are unfinished or replaced, and are removed when a member starts on the current
@@ -35,7 +35,8 @@ pub(crate) use reading::{Advance, Prepare, are_few, load};
 /// The prefix of the name under which a damaged state is kept in `member`. A number follows the
 /// prefix.
 pub(crate) const SET_ASIDE: &str = "state.bad-";
-/// The most rows, and the most bytes, of a partly written entry that are removed per flush.
+/// The maximum number of rows, and of bytes, that are removed per flush when a partly written log
+/// entry is discarded.
 const DROPPED_ROWS: usize = 32_768;
 const DROPPED_BYTES: usize = 4 << 20;
 
@@ -88,9 +89,9 @@ impl<L> RecoveredState<L> {
         self.backend.flush().map(drop)
     }
 
-    /// Converts a state of format version 3 with a rewrite that moves its long rows from the tree
-    /// into value files. If the disk has no room for the rewrite, the state is used unconverted,
-    /// and the next start retries.
+    /// Converts a state of format version 3 with a rewrite, which moves long values from sled's
+    /// tree into value files. If the disk has no room for the rewrite, the state is used
+    /// unconverted, and the next start retries.
     ///
     /// # Errors
     /// The rewrite failed. `CURRENT` then names either the old or the new generation, and that
@@ -152,8 +153,8 @@ pub(crate) fn find<P: Send + 'static>(
         }
         Ok(None) => {
             checkpoint = newest_checkpoint(state_dir)?;
-            // `CURRENT` is missing. A generation that has applied entries must once have been
-            // current, so in that case the state is damaged, not absent.
+            // `CURRENT` is missing. If a generation has applied entries, it must once have been
+            // current. In that case the state is damaged, not absent.
             if checkpoint.is_none_or(|checkpoint| checkpoint.applied.index == 0) {
                 return Ok(Found::Absent);
             }

@@ -30,8 +30,8 @@ const CHUNKS_AHEAD: usize = 8;
 /// The capacity of the channel that carries prepared chunks to the caller. The capacity is large,
 /// so that reading continues while the caller processes earlier chunks.
 const PARTS_AHEAD: usize = 48;
-/// Values are skipped only if their total size is at least this multiple of sled's cache size. A
-/// smaller amount is read in a fraction of a second.
+/// Loading a state skips the values in value files only if their total size is at least this
+/// multiple of sled's cache size. A smaller amount is read in a fraction of a second.
 const SKIPPED_CACHES: u64 = 4;
 /// The maximum number of threads that prepare rows. The single reading thread cannot keep more
 /// threads busy.
@@ -101,8 +101,8 @@ pub(crate) fn are_few(value_bytes: u64, cache_bytes: u64) -> bool {
     value_bytes < cache_bytes.saturating_mul(SKIPPED_CACHES)
 }
 
-/// Like [`read_back`], but for a generation that is going to replace the live generation. Only one
-/// thread prepares rows.
+/// Like [`read_back`], but for a generation (a complete copy of the database) that will replace the
+/// current one. Only one thread prepares rows.
 pub(crate) fn load<P: Send + 'static>(
     dir: &Path,
     cache_bytes: u64,

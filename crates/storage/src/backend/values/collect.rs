@@ -1,6 +1,6 @@
 //! Garbage collection for value files. A file with many unused entries is freed by moving its live
-//! entries to the newest file. Collection writes at most four times as many bytes as compactions
-//! have removed, except while the disk is nearly full.
+//! entries to the newest file. Garbage collection writes at most four times as many bytes as
+//! compactions have removed, except while the disk is nearly full.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +17,11 @@ const STEP_BYTES: usize = 4 << 20;
 /// The state of garbage collection, which scans one mostly unused (sparse) value file at a time.
 #[derive(Default)]
 pub(super) struct Collector {
-    /// The number of the file being collected, and the offset of the next entry to examine in it.
+    /// The number of the file that garbage collection is scanning, and the offset of the next entry
+    /// to examine in it.
     next: Option<(u64, u64)>,
-    /// Files that cannot be collected, because damage prevents scanning their entries. These files
-    /// remain until a defragmentation.
+    /// Files that garbage collection must skip, because damage prevents scanning their entries.
+    /// These files remain until a defragmentation.
     uncollectable: BTreeSet<u64>,
 }
 
@@ -29,9 +30,9 @@ impl Collector {
         self.next.is_none()
     }
 
-    /// Takes the next batch of live rows out of a sparse file, or returns `None` if no file is
-    /// worth collecting. The caller must write the rows again before the next flush. Values stay
-    /// compressed if the newest file uses the same dictionary.
+    /// Takes the next batch of live rows out of a mostly unused value file, or returns `None` if no
+    /// file has enough garbage. The caller must write the rows again before the next flush. Values
+    /// stay compressed if the newest file uses the same dictionary.
     pub(super) fn take(
         &mut self,
         files: &mut Files,

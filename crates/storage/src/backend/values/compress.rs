@@ -1,6 +1,6 @@
 //! Compresses each value separately, so that a read decompresses only the values that it returns.
-//! Content that values have in common goes into the dictionary of their value file, which is
-//! trained on the previous file.
+//! Content that values have in common goes into the dictionary of their value file. That dictionary
+//! is trained on the previous file.
 
 use std::borrow::Cow;
 use std::io;

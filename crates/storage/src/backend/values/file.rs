@@ -21,7 +21,7 @@ const HEAD_LEN: usize = 16;
 /// The length of an entry's header, which holds the length of the key, and the stored and
 /// uncompressed lengths of the value.
 const ENTRY_HEAD_LEN: usize = 9;
-/// A row's key has at most this length.
+/// The maximum length of a row's key in the database. Unit: bytes.
 const KEY_MAX: usize = 19;
 
 /// An open value file, which any number of threads can read concurrently.

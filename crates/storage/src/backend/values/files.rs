@@ -25,10 +25,10 @@ use crate::base::access::Access;
 use crate::base::compressed::{DICTIONARY_MAX, Dictionary};
 use crate::base::preallocation;
 
-/// A value file is full when it reaches the total size of all value files divided by this number,
-/// which keeps the number of files small.
+/// A new value file is started when the current one reaches the total size of all value files
+/// divided by this number. This keeps the number of files small.
 const FULL_PART: u64 = 32;
-/// A value file is always full at this length, so that collecting one file does not take long.
+/// The maximum size of a value file, so that the garbage collection of one file does not take long.
 /// Unit: bytes.
 const FULL_MAX: u64 = 128 << 20;
 /// Garbage collection tolerates unused entries up to the size of all used entries divided by this
@@ -39,7 +39,7 @@ const WASTE_PART_IF_FULL: u64 = 32;
 /// The number of dictionaries from earlier files that are tried as candidates for a new file.
 const TRIED_DICTIONARIES: usize = 8;
 /// A new dictionary is trained once every `TRAINED_EVERY` files, and also whenever the compression
-/// ratio has changed by the fraction `RATIO_CHANGE`.
+/// ratio has changed by the relative amount `RATIO_CHANGE`.
 const TRAINED_EVERY: u64 = 16;
 const RATIO_CHANGE: f64 = 0.125;
 /// A large write, such as in a restore, is compressed in parallel, with one thread per `PART_BYTES`
@@ -62,7 +62,7 @@ pub(super) struct Files {
     /// Compressors that use the dictionary of the newest file, one for each parallel part of a
     /// write. They are created on demand.
     compressors: Vec<Compressor>,
-    /// The minimum length at which a value file counts as full. Unit: bytes.
+    /// The lower bound of the length at which a new value file is started. Unit: bytes.
     full_min: u64,
     /// True once the leftovers of any interrupted flush have been removed.
     are_leftovers_removed: bool,
@@ -234,8 +234,8 @@ impl Files {
         released.ok_or_else(|| failed(damaged("its record does not count a row")))
     }
 
-    /// Returns the value file with the lowest share of live data among the files that are worth
-    /// collecting, ignoring the files in `uncollectable`. A file is worth collecting if moving its
+    /// Returns the best candidate for garbage collection: the eligible value file with the lowest
+    /// share of live data, ignoring the files in `uncollectable`. A file is eligible if moving its
     /// values frees more than it writes, or if all files together hold too much garbage.
     pub(super) fn sparsest(&self, uncollectable: &BTreeSet<u64>, is_full: bool) -> Option<u64> {
         let part = if is_full { WASTE_PART_IF_FULL } else { WASTE_PART };

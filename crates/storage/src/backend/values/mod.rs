@@ -36,7 +36,8 @@ pub(super) use salvage::{Rescued, SalvageReader};
 
 /// The name of the subdirectory of a generation that holds the value files.
 const DIR: &str = "values";
-/// The minimum length of a full value file is the size of sled's cache divided by this number.
+/// A value file grows to at least the size of sled's cache divided by this number before the next
+/// file is started.
 const FILE_CACHE_PART: u64 = 4;
 
 /// A handle to the database.
@@ -99,7 +100,8 @@ impl Database {
         self.files.iter().flat_map(|files| files.records.values()).map(|it| it.uncompressed).sum()
     }
 
-    /// Length of the long rows that `scan_all` has found in the tree itself. Unit: bytes.
+    /// Length of the rows that `scan_all` has found inline in sled's tree, although they are long
+    /// enough for a value file. Unit: bytes.
     pub(crate) fn long_bytes(&self) -> u64 {
         self.long_bytes
     }
@@ -228,8 +230,8 @@ impl Backend for Database {
         let pairs = self.tree.scan(range, limit, usize::MAX, Values::Skip)?;
         let located = pairs.into_iter().map(|(key, stored)| {
             let pointer = self.values.mark_suspect_on_error(pointer_in(&key, &stored))?;
-            // A read-only database returns no addresses. An address is read directly from the file,
-            // and such a database keeps new values only in memory.
+            // A read-only database returns no addresses of values. A value with an address is read
+            // directly from the file, and such a database keeps new values only in memory.
             let address =
                 pointer.filter(|_| self.values.access == Access::Write).and_then(|pointer| {
                     // Return no address if the file's dictionary cannot be read. The regular read

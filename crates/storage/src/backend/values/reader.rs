@@ -14,7 +14,8 @@ use crate::base::compressed::CompressedValue;
 /// The name of an empty marker file whose presence makes the next start verify all values.
 const SUSPECT: &str = "suspect";
 
-/// Turns pointers into rows.
+/// Rebuilds complete rows from the pointers in sled's tree, by reading their values from the value
+/// files.
 pub(super) struct ValueReader {
     pub(super) dir: PathBuf,
     pub(super) open: OpenFiles,
@@ -59,8 +60,9 @@ impl ValueReader {
         }
     }
 
-    /// Resolves a pair of the tree to the complete row that it points to. Returns `None` if the
-    /// pair can be used as it is: it is not a pointer, or `values` allows a pointer to be returned.
+    /// If a pair of the tree holds a pointer into a value file, returns the complete row. Returns
+    /// `None` if the pair can be used as it is: it is not a pointer, or `values` allows a pointer
+    /// to be returned.
     pub(super) fn restore(
         &self,
         open: &BTreeMap<u64, ValueFile>,

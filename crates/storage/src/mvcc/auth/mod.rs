@@ -292,9 +292,9 @@ impl Auth {
         Ok(())
     }
 
-    /// Whether this grant withdraws an access right that the role might keep on etcd. If a role has
-    /// several permissions with the same key, the one that etcd replaces depends on their order,
-    /// and etcd sorts them with an unstable sort.
+    /// Whether this grant withdraws an access right in Kelson, but might not do so in etcd. If a
+    /// role has several permissions with the same key, the one that etcd replaces depends on their
+    /// order, and etcd sorts them with an unstable sort.
     pub(crate) fn etcd_may_not_narrow(&self, request: &AuthRoleGrantPermissionRequest) -> bool {
         let (Some(role), Some(new)) = (self.roles.get(&request.name), &request.perm) else {
             return false;

@@ -34,7 +34,7 @@ impl Reader {
         self.state.cluster.read().removed.iter().copied().collect()
     }
 
-    /// The revision at which the cluster was restored. Earlier versions of Kelson and etcd do not
+    /// The revision at which the cluster was restored. Neither etcd nor earlier versions of Kelson
     /// record it.
     pub fn restored_at(&self) -> Option<i64> {
         Some(i64::from_be_bytes(self.storage_uuid(RESTORE_MARK)?[..].try_into().ok()?))
@@ -73,8 +73,8 @@ impl Reader {
     }
 
     /// The ids of the members that run etcd or may do so. None of them has published the identity
-    /// of a data directory. Each has either published its client URLs, or has published nothing in
-    /// a cluster whose membership was last changed in a format that etcd shares.
+    /// of a data directory. A member without published client URLs is included only if an etcd
+    /// could have joined, that is, if the latest membership is in a format that etcd shares.
     pub fn etcd_members(&self) -> Vec<u64> {
         self.state.cluster.read().etcd_members().collect()
     }

@@ -55,9 +55,9 @@ impl Reader {
         self.changes_below(usize::MAX, from, max_revisions, max_bytes, wanted)
     }
 
-    /// Like [`Reader::changes_of`], but a read from disk stops before a revision that is too large
-    /// to hold in memory, even if the result is then empty. Use [`Reader::pin_events`] to read such
-    /// a revision in batches.
+    /// Like [`Reader::changes_of`], but a read from disk stops before a revision whose events are
+    /// too large to hold in memory, even if the result is then empty. Use [`Reader::pin_events`] to
+    /// read such a revision in batches.
     ///
     /// # Errors
     /// As [`Reader::changes`].
@@ -201,7 +201,7 @@ impl Reader {
         })
     }
 
-    /// The feed of recent revisions.
+    /// The feed: the in-memory ring of the events of recent revisions.
     pub fn feed(&self) -> &Feed {
         &self.state.feed
     }

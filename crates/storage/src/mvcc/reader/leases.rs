@@ -1,4 +1,4 @@
-//! The reads that serve the lessor and the lease RPCs.
+//! The reads that serve the lessor (the leader's task that expires leases) and the lease RPCs.
 
 use bytes::Bytes;
 use tokio::sync::watch;

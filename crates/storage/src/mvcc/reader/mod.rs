@@ -18,8 +18,8 @@ use super::range::range;
 use super::state::{RequestError, State, count};
 use crate::base::types::{CompactionTicket, LogId};
 
-/// A revision counts as huge if its events take more memory than this. A huge revision is read in
-/// batches. Unit: bytes.
+/// The maximum memory for the events of one revision. A revision with larger events is read in
+/// batches instead of all at once. Unit: bytes.
 pub(super) const HUGE_REVISION: usize = 8 << 20;
 
 /// A handle for reading the state. The handle is cheap to clone.

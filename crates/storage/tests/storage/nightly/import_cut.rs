@@ -91,7 +91,7 @@ fn take_over(data_dir: &Path) -> Option<u64> {
 }
 
 /// Returns a summary of all data of the imported member. Opening the member also compares its rows
-/// with the tally in the checkpoint.
+/// with the row count and checksum in the checkpoint.
 fn contents(data_dir: &Path) -> String {
     let part = data_dir.join("import.part");
     let applied = support::applied_in(&part);
@@ -108,8 +108,9 @@ fn contents(data_dir: &Path) -> String {
     format!("{applied:?} {hash:?} {bytes} bytes {sum:08x} {members:?}")
 }
 
-/// Runs the test `name` of this file in a child process, which is killed before its `nth` system
-/// call of the kind `call` on a file of the new member. Returns whether the process was killed.
+/// Runs the test `name` of this file in a child process, and kills that process just before its
+/// `nth` system call of the kind `call` on a file of the new member. Returns whether the process
+/// was killed.
 fn is_killed(name: &str, data_dir: &Path, shim: &Path, call: &str, nth: usize) -> bool {
     let output: Output = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", &format!("nightly::import_cut::{name}"), "--nocapture"])
@@ -229,8 +230,8 @@ fn an_import_starts_over_only_if_it_must() {
     assert_eq!(contents(&data_dir), contents(&other).replace("/other/", "/data/"));
 }
 
-/// If a partly removed import counted as complete, a starting member could use it once the etcd
-/// files from which it was imported are restored.
+/// A partly removed import must not count as complete. Otherwise a starting member could use it
+/// after the original etcd files are restored.
 #[test]
 fn a_half_removed_member_is_not_complete() {
     const NAME: &str = "a_half_removed_member_is_not_complete";

@@ -268,10 +268,9 @@ fn hash_kv_equals_etcds_for_the_same_history() {
     put(&mut state, "b", "5");
     delete(&mut state, "c");
     check(&state, &[2, 4, 5, 7, 8, 9, 0]);
-    // The first compaction is at the deletion of a key that was written again later, the second at
-    // a deletion that is the last change of its key. For the compaction revision itself, etcd
-    // answers from a cache that has the previous compaction revision. So only later revisions are
-    // compared.
+    // Both compactions are at the revision of a deletion. The first deleted key is written again
+    // later, and the second is not. For the compaction revision itself, etcd answers from a cache
+    // that still has the previous compaction revision. So only later revisions are compared.
     let compact = |state: &mut Fixture, revision: i64| {
         etcd.run(&["compact", &revision.to_string(), "--physical"]);
         state.ok(Op::Compaction(CompactionRequest { revision, physical: true }));

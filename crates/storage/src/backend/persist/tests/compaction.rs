@@ -32,7 +32,8 @@ fn compaction_slices_remove_exactly_their_rows() {
     eventually("the compaction ends", || *finished.borrow() == 21);
     persister.shutdown();
     for (call, image) in backend.calls() {
-        // `open_image` checks the tally, so rows and tally are from the same moment.
+        // `open_image` checks the row count and checksum, which proves that the rows belong to the
+        // recorded checkpoint.
         let (_, content) = open_image(&image);
         assert!(!is_finished(&content) || left(&removed_rows, &content) == 0, "{call:?}");
     }

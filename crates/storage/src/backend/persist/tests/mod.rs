@@ -95,7 +95,8 @@ fn replay(entries: u64) -> Content {
     content
 }
 
-/// Returns the applied index and the other pairs of an image. Checks the tally as well.
+/// Returns the applied index and the other pairs of a disk image. Also checks the rows against the
+/// checkpoint's count and checksum.
 fn open_image(image: &DurableImage) -> (u64, Content) {
     let mut content = image.as_ref().clone();
     let mut tables = Tables::default();

@@ -9,9 +9,9 @@ use crate::backend::rewrite::DefragmentError;
 use crate::backend::{disk_space, keys};
 use crate::base::failpoint;
 
-/// The write overhead that a checkpoint may have for each checkpoint interval that the writer waits
-/// afterwards. The overhead is what a checkpoint writes beyond the new data, and arises because
-/// whole leaves are written however little has changed in them. Unit: bytes.
+/// For each multiple of this much write overhead in a checkpoint, the next checkpoint is delayed by
+/// one checkpoint interval. The overhead is what a checkpoint writes beyond the new data, and
+/// arises because whole leaves are written however little has changed in them. Unit: bytes.
 const CHEAP_BYTES: u64 = 1 << 20;
 /// The maximum number of checkpoint intervals between two checkpoints, however expensive the
 /// checkpoints are. Delaying a checkpoint is safe, because the log has all entries.
@@ -19,8 +19,8 @@ const INTERVALS_MAX: u32 = 60;
 /// Free space that a checkpoint may need in addition to rows and leaves.
 /// Unit: bytes.
 const ROOM_BYTES: u64 = 2 << 20;
-/// A checkpoint counts as having slow fsyncs if it takes this much longer than writing its bytes at
-/// `SLOW_BYTES_PER_MS` would take.
+/// The threshold for slow fsyncs. A checkpoint counts as slow if it exceeds its expected duration
+/// by this much. The expected duration assumes a write speed of `SLOW_BYTES_PER_MS`.
 const SLOW_SYNCS: Duration = Duration::from_millis(150);
 const SLOW_BYTES_PER_MS: u64 = 20_000;
 /// The approximate number of bytes that one step of garbage collection in the value files moves.

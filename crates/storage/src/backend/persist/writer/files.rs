@@ -16,8 +16,9 @@ use crate::backend::persist::{DurableLog, Moves};
 use crate::backend::rewrite::{Contents, DefragmentError, RewriteSource, open_watched, rewrite};
 use crate::backend::{disk_space, generation};
 
-/// The database is reopened only once written data in memory reaches the size of the database's
-/// files divided by this number, because opening takes time in proportion to the size of the files.
+/// Reopening the database frees the memory of written data. It happens only once that memory
+/// reaches the size of the database's files divided by this number, because opening takes time in
+/// proportion to the size of the files.
 const REOPEN_FILES_PART: u64 = 16;
 /// An idle writer reopens the database only if written data in memory has reached the cache size
 /// divided by this number. `IDLE_FILES_PART` sets a second condition.
@@ -39,7 +40,7 @@ impl<D: DurableLog> StateWriter<D> {
         }
         let files_part = self.shared.footprint.lock().files_bytes / REOPEN_FILES_PART;
         // Reads from disk are blocked during the fsyncs of a reopening, so postpone it on a slow
-        // disk until `written_bytes` is reached.
+        // disk until written data uses `written_bytes` of memory.
         let due = if self.has_slow_syncs { u64::MAX } else { files_part };
         if self.unevicted_bytes < due.min(self.config.written_bytes) {
             return Ok(());
@@ -125,8 +126,9 @@ impl<D: DurableLog> StateWriter<D> {
             return Ok(Ok(false));
         }
         let Some(state_dir) = state_dir else { return Ok(Ok(false)) };
-        // The claim is taken while a state is being received from another member. That state will
-        // replace this database, so a rewrite is not worth the work.
+        // The right to create a generation is unavailable while a state is being received from
+        // another member. That state will replace this database, so a rewrite is not worth the
+        // work.
         let Some(_claim) = state_dir.claim() else { return Ok(Ok(false)) };
         // A received state may have replaced this state since the rewrite was requested, and a copy
         // of the old state must not overwrite the received state. From here on, holding the claim
@@ -167,8 +169,8 @@ impl<D: DurableLog> StateWriter<D> {
 /// During a rewrite, the copy gets this many times as much of the writer's time as regular writes
 /// do.
 const COPY_SHARE: u32 = 3;
-/// The most time that one regular write counts for when the copy's share is computed. A write that
-/// takes longer has been waiting for the disk.
+/// The maximum duration that one regular write contributes when the copy's share of the writer's
+/// time is computed. A longer write has been waiting for the disk.
 const WRITE_TIME_MAX: Duration = Duration::from_millis(300);
 
 /// Presents the state writer as the source of a rewrite, so that queued deltas are still written

@@ -49,7 +49,7 @@ pub(super) struct StateWriter<D> {
     revision: i64,
     tally: Tally,
     chain: HashChain,
-    /// The pairs that completed the last checkpoint; empty before the first.
+    /// The metadata pairs that the last checkpoint wrote; empty until the first checkpoint.
     checkpoint_pairs: Vec<Pair>,
     /// The revision of the newest scheduled compaction that was written to the database.
     scheduled: i64,
@@ -59,8 +59,8 @@ pub(super) struct StateWriter<D> {
     delta_bytes: u64,
     moved_bytes: u64,
     compacted_leaf_bytes: u64,
-    /// The revision and the tally from before the last entry, while only some of that entry's rows
-    /// are in the database. `None` between entries.
+    /// While a log entry is only partly written, the revision and the tally (row count and
+    /// checksum) as they were before that entry. `None` between entries.
     before_entry: Option<(i64, Tally)>,
     /// Time of the oldest write since the last checkpoint.
     dirty_since: Option<Instant>,
@@ -73,10 +73,11 @@ pub(super) struct StateWriter<D> {
     has_slow_syncs: bool,
     /// Estimated memory that the database uses for data written since it was opened.
     unevicted_bytes: u64,
-    /// An idle writer considers reopening again once `unevicted_bytes` reaches this value.
+    /// An idle writer next considers reopening the database when `unevicted_bytes` reaches this
+    /// value. Unit: bytes.
     free_memory_from: u64,
-    /// The time of the next step of garbage collection in the value files. `None` if there is
-    /// nothing to collect until more rows are removed.
+    /// The time of the next step of garbage collection in the value files. `None` if there is too
+    /// little garbage until more rows are removed.
     collect_at: Option<Instant>,
     /// The length of the long rows that an older format stores in the tree; see
     /// `Tables::long_bytes`. A rewrite needs disk space to move these rows into value files.
@@ -271,12 +272,13 @@ impl<D: DurableLog> StateWriter<D> {
             self.before_entry = last.is_part.then_some(before);
             self.write(deltas)?;
             if self.before_entry.is_none() {
-                // If a checkpoint was made within the entry, replace it with a regular checkpoint
-                // now, because a rewrite must not copy the pairs of a checkpoint within an entry.
+                // If a checkpoint was made while the entry was partly written, replace it with a
+                // regular checkpoint now, because a rewrite must not copy the metadata of such a
+                // checkpoint.
                 return if has_flushed { self.checkpoint() } else { Ok(true) };
             }
-            // Make a checkpoint even within an entry, because sled keeps written rows in memory,
-            // and a range deletion may write a tombstone for every key.
+            // Make a checkpoint even in the middle of a log entry, because sled keeps written rows
+            // in memory, and a range deletion may write a tombstone for every key.
             if self.dirty_bytes >= self.config.checkpoint_bytes && self.has_room_for_step() {
                 has_flushed = true;
                 if !self.checkpoint()? {
@@ -299,8 +301,8 @@ impl<D: DurableLog> StateWriter<D> {
                 let (key, value) = keys::encode_row(row);
                 self.tally.add(&key, &value);
                 puts.push((key, value));
-                // Split a huge revision into several writes. The revision is still atomic on disk,
-                // because only a flush makes the writes durable.
+                // Split a revision with very many rows into several writes. The revision is still
+                // atomic on disk, because only a flush makes the writes durable.
                 if puts.len() > 2 * BATCH_ROWS {
                     self.write_puts(std::mem::take(&mut puts))?;
                 }
@@ -452,9 +454,9 @@ impl<D: DurableLog> StateWriter<D> {
         // must not also wait for the checkpoint below, which may wait for disk space.
         let mut queue = self.shared.queue.lock();
         queue.is_removing = false;
-        // Start garbage collection only after the last slice, because an earlier collection would
-        // move rows that later slices remove. While a guard holds rows, the last slice has to wait
-        // for the guard, so collection starts after every slice.
+        // Start garbage collection only after the compaction's last slice, because it would
+        // otherwise move rows that later slices remove. But while a `RemovalGuard` exists, the last
+        // slice has to wait for it, so garbage collection then starts after every slice.
         if slice.last || !queue.guards.is_empty() {
             self.collect_at = Some(Instant::now());
         }
@@ -500,9 +502,9 @@ impl<D: DurableLog> StateWriter<D> {
                 self.shared.moves.lock().add(rows.map(|(at, _)| at));
                 self.moved_bytes += (bytes + keys.len() * len_in_tree(usize::MAX)) as u64;
                 self.add_dirty_bytes(bytes + keys.len() * len_in_tree(usize::MAX), bytes);
-                // Make a checkpoint after each collected file. A checkpoint writes the moved values
-                // before it removes their old file, and the quota counts both copies, so each
-                // checkpoint should hold the values of only one file.
+                // Make a checkpoint after the garbage collection of each file. A checkpoint writes
+                // the moved values before it removes their old file, and the quota counts both
+                // copies, so each checkpoint should hold the values of only one file.
                 if ends_file {
                     self.checkpoint()?;
                 }

@@ -24,8 +24,8 @@ use kelson_testkit::eventually;
 
 use crate::support::{Fixture, bytes, compact_op, delete, delete_op, get, grant_op, revoke_op};
 
-/// With this cache size, a value file is full at 64 KiB, and opening the store skips the values if
-/// they exceed 1 MiB in total.
+/// With this cache size, a new value file is started after 64 KiB, and opening the store skips the
+/// values if they exceed 1 MiB in total.
 const SMALL_CACHE: u64 = 256 << 10;
 
 fn small(options: &mut Options) {
@@ -306,7 +306,8 @@ fn a_transfer_keeps_its_own_rows_and_no_later_ones() {
     assert_eq!(fixture.range(get("k", "l")).count, 49);
 }
 
-/// A store whose feed soon drops its values.
+/// A store that keeps few recent revisions in memory for watchers, so that their values are soon
+/// freed.
 fn forgetful() -> Fixture {
     Fixture::with(|options| {
         stepwise(options);
