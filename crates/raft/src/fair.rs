@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, HashMap};
 
 use foldhash::fast::RandomState;
 
-/// A connection may take from a reserve while it holds at most this fraction of what is left there.
+/// A connection may use the reserve only while its holdings are at most the unused reserve divided
+/// by this number.
 const CONNECTION_FRACTION: usize = 16;
-/// A client that holds more than what is left of a reserve cannot take this last fraction of the reserve.
+/// The size of the reserve divided by this number is kept for light clients. A client counts as
+/// light while it holds no more than the unused reserve.
 const CLIENT_FRACTION: usize = 4;
 
 /// Identifies the connection that work comes from, and the client that the connection belongs to.
@@ -23,7 +25,7 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// The flow of the work that the member does on its own behalf.
+    /// The flow of the member's own work, which comes from no client.
     pub const MEMBER: Self = Self { client: 0, connection: 0 };
 }
 
@@ -39,17 +41,19 @@ pub struct Held {
 /// The size of a resource.
 #[derive(Clone, Copy, Debug)]
 pub struct Capacity {
-    /// The amount that any connection may use up.
+    /// The part of the resource that any connection may use, however much it already holds.
     pub common: usize,
-    /// A further amount for connections that hold little.
+    /// An additional amount, which only connections with small holdings may use.
     pub reserve: usize,
 }
 
 impl Capacity {
-    /// Whether a connection that already has `held` may raise the total use of the resource to `total`.
+    /// Whether a connection may take more of the resource. `held` is the amount that it already
+    /// has, and `total` is the resulting use by all connections.
     ///
-    /// The threshold for the reserve falls as the reserve fills, as with the dynamic thresholds of shared packet
-    /// buffers. Each greedy connection therefore stops at a fraction of what the earlier ones have left.
+    /// The threshold for the reserve falls as the reserve fills, as with the dynamic thresholds of
+    /// shared packet buffers. Each greedy connection therefore stops at a fraction of the reserve
+    /// left by the earlier connections.
     #[must_use]
     pub fn admits(self, total: usize, held: Held) -> bool {
         let Some(left) = self.common.saturating_add(self.reserve).checked_sub(total) else {
@@ -64,7 +68,7 @@ impl Capacity {
 /// The position of an item in a [`FairQueue`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket {
-    /// The virtual time at which the item's flow has earned the item's cost.
+    /// The item's virtual finish time. Items are served in the order of this time.
     finish: u128,
     arrival: u64,
 }
@@ -118,7 +122,7 @@ impl<T> FairQueue<T> {
         self.insert(flow, cost.max(1), item, false)
     }
 
-    /// Adds an item that has had its turn before, ahead of all items that wait for theirs.
+    /// Puts an item that was already served once back at the head of the queue.
     pub fn push_front(&mut self, item: T) {
         self.insert(Flow::MEMBER, 1, item, true);
     }
@@ -131,7 +135,8 @@ impl<T> FairQueue<T> {
         });
         client.cost += cost;
         connection.cost += cost;
-        // The cost is weighted by the number of the client's connections, so that more connections gain nothing.
+        // The cost is weighted by the number of the client's connections, so that a client cannot
+        // increase its share by opening more connections.
         connection.finish =
             connection.finish.max(self.now) + cost as u128 * client.connections as u128;
         self.arrivals += 1;
@@ -141,7 +146,7 @@ impl<T> FairQueue<T> {
         ticket
     }
 
-    /// The items in the order of their turns, each with its ticket and its flow.
+    /// The items in the order in which they will be served, each with its ticket and its flow.
     pub fn iter(&self) -> impl Iterator<Item = (Ticket, Flow, &T)> {
         self.items.iter().map(|(ticket, queued)| (*ticket, queued.flow, &queued.item))
     }
@@ -253,7 +258,8 @@ mod tests {
     #[test]
     fn greedy_connections_leave_room_for_a_modest_one() {
         let capacity = Capacity { common: 48_000, reserve: 8000 };
-        // With few connections, even a modest one of the same client has room. With many, one of another client has.
+        // After a few greedy connections, a light connection is admitted even if it has the same
+        // client. After many, a light connection of another client is still admitted.
         for (connections, client_of_modest) in [(15, usize::MAX), (1000, 100)] {
             let mut total = 0;
             for _ in 0..connections {

@@ -2,7 +2,7 @@
 //! `kelson-migration` implements all of them, and [`crate::Hooks`] passes them to a member at
 //! startup.
 //!
-//! - [`SecondLog`] receives each change of the log first, during a rollback window.
+//! - [`SecondLog`] receives each change of the log first, while the member can return to etcd.
 //! - [`PendingFiles`] prevents the member from writing while its data still belongs to etcd.
 //! - [`EntryOf`], [`ChangeRule`] and [`QuorumRule`] are the policy of a mixed cluster: which
 //!   entries may enter the log, and which members must agree.
@@ -44,8 +44,8 @@ pub trait SecondLog: Send + Sync {
     fn close(&self);
 }
 
-/// The etcd files from which a member's data was converted, while they are still in their original
-/// place. Dropping this value unlocks the files.
+/// etcd's original files, after the member's data was converted from them and before they are moved
+/// aside. Dropping this value unlocks the files.
 pub trait PendingFiles: Send + Sync {
     /// Permits the next startup to move the files aside.
     fn allow(&self);
@@ -74,7 +74,7 @@ pub trait ChangeRule: Send + Sync {
     fn take_leave(&self, member: u64, index: u64);
 }
 
-/// The voters from before a membership change that is not applied yet.
+/// The voters as they were before a membership change that is not applied yet.
 pub struct FormerVoters {
     /// The ids of all former voters.
     pub ids: BTreeSet<u64>,
@@ -82,9 +82,9 @@ pub struct FormerVoters {
     pub leaving: Option<u64>,
 }
 
-/// Requires a second majority, among the voters from before a membership change, for a candidate or
-/// a new leader. A vote or an acknowledgment is passed to openraft only after this rule has
-/// accepted it.
+/// Requires a candidate or a new leader to also have a majority of the former voters: those from
+/// before an unapplied membership change. A vote or an acknowledgment is passed to openraft only
+/// after this rule has accepted it.
 #[tonic::async_trait]
 pub trait QuorumRule: Send + Sync {
     /// Returns the former voters, if a majority of them must also acknowledge the first entry of
@@ -101,8 +101,8 @@ pub trait QuorumRule: Send + Sync {
         timeout: Duration,
     ) -> Result<(), Status>;
 
-    /// Records that `voter` has the entry at `index`, which is of this leader's term, and waits
-    /// until a majority of the former voters has an entry of that term.
+    /// Records that `voter` has the entry at `index`, and waits until a majority of the former
+    /// voters has an entry of this leader's term. The entry at `index` belongs to that term.
     async fn wait_for_entries(
         &self,
         former: &FormerVoters,

@@ -35,8 +35,8 @@ pub(crate) struct Own {
     pub(crate) voters: Vec<u64>,
 }
 
-/// How the data directory that a member currently uses compares with the one that another member's
-/// state has recorded for it. A member "has served" once it has published its client URLs.
+/// The result of comparing a member's current data directory with the directory that another member
+/// has on record for it. A member "has served" once it has published its client URLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Record {
     /// The state has no record of the member, because the member has never served clients.
@@ -69,10 +69,11 @@ pub(crate) enum Evidence {
     Request(Sender),
     /// A notice that this member was removed, with this member's record of the notice's sender.
     Removal(Record),
-    /// A removal notice from a member that a recovery has made a cluster of its own, while this
-    /// member still belongs to a cluster with a quorum.
+    /// A removal notice whose sender was recovered into a cluster of its own, while this member
+    /// still belongs to a cluster with a quorum.
     RemovalByMinority,
-    /// This member's log lacks an entry that it has acknowledged with the same data directory.
+    /// This member's log lacks an entry, although the member acknowledged that entry while it used
+    /// the same data directory.
     LostEntries,
     /// A leader's log or term contradicts this member's. `has_other_leader` is true if this member
     /// follows a different leader, which shows that a quorum agrees with this member.
@@ -86,15 +87,16 @@ pub(crate) enum Verdict {
     Serve,
     /// The request cannot be served until the sender reports its record of this member.
     Wait,
-    /// The two members belong to different incarnations, and neither can determine which
-    /// incarnation the operator intends to keep.
+    /// The two members belong to different incarnations of the cluster (a restore begins a new
+    /// one), and neither can determine which one the operator intends to keep.
     Refuse,
     Fenced(Fence),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Admission {
-    /// Set once this member is fenced. The caller must persist the fence before acting on it.
+    /// Set once this member is fenced (barred from the cluster). The caller must persist the fence
+    /// before acting on it.
     fence: Option<Fence>,
     /// The members that have recorded a different data directory for this member.
     witnesses: BTreeSet<u64>,
@@ -130,8 +132,8 @@ impl Admission {
 
     fn check_request(&mut self, own: &Own, sender: Sender) -> Verdict {
         use Record::{Nothing, OtherDirectory, SameDirectory, Served};
-        // An unknown sender may have joined a bootstrapped cluster later, with the state of an
-        // etcd.
+        // An unknown sender may have joined a bootstrapped cluster later, with data that it took
+        // over from an etcd.
         let began_empty =
             is_restored(own.incarnation) || own.incarnation.is_some() && !sender.is_unknown;
         match (sender.record, sender.claim) {
@@ -147,8 +149,9 @@ impl Admission {
             {
                 Verdict::Refuse
             }
-            // A sole voter has added every other member itself. If an unknown member has a record
-            // of this directory, the directory is therefore an older copy.
+            // A sole voter has added every other member itself. So if an unknown member has this
+            // data directory on record, the directory is an old copy from before that member was
+            // added.
             (_, Some(SameDirectory)) if own.is_sole_voter && sender.is_unknown => {
                 Verdict::Fenced(Fence::Reverted)
             }
@@ -198,9 +201,9 @@ fn is_restored(incarnation: Option<Incarnation>) -> bool {
     incarnation.is_some_and(|it| it != Incarnation::FOUNDED)
 }
 
-/// Decides whether a member that has lost its state, but not its vote and log, may copy the state
-/// of a donor. `record` is the donor's record of that member, and `applied` is the donor's last
-/// applied entry. The damaged member's log continues after `needed`.
+/// Decides whether a member may copy the state of another member, the donor, after losing its own
+/// state but not its vote and log. `record` is the donor's record of the damaged member, and
+/// `applied` is the donor's last applied entry. The damaged member's log continues after `needed`.
 ///
 /// Applied entries are committed, so any state from the same incarnation is correct. Only the id of
 /// the data directory proves that the incarnation is the same.

@@ -67,8 +67,8 @@ struct Truth {
     incarnation: u8,
     has_lost_data: bool,
     was_fenced: bool,
-    /// Which members with a record of this member have sent a request to this process while it was
-    /// the sole voter.
+    /// For each member, whether it had a record of this member and sent a request to this process
+    /// while this member was the sole voter.
     callers: [bool; 3],
 }
 
@@ -77,14 +77,15 @@ struct World {
     members: [Member; 3],
     faults: u8,
     writes: u8,
-    /// Whether a member that lost data has voted before any other member could report the loss to
+    /// Whether a member voted after losing data, before any other member could report the loss to
     /// it. No admission rule can prevent that.
     has_unwitnessed_vote: bool,
 }
 
 struct Run {
     first: World,
-    /// Whether the cluster grew from member 0, whose flags then name only itself, as with kubeadm.
+    /// Whether the cluster began with member 0 alone, as with kubeadm. The flags of member 0 then
+    /// name no other member.
     has_grown: bool,
     hole: Option<Hole>,
 }

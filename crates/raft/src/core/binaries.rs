@@ -15,7 +15,7 @@ use crate::core::progress::Progress;
 pub struct Binaries {
     /// The state, which names the members that run etcd.
     pub reader: Reader,
-    /// The progress of the log, which may contain a membership change by an etcd that is not
+    /// The log positions. They show whether the log has a membership change by an etcd that is not
     /// applied to the state yet.
     pub progress: Arc<Progress>,
 }
@@ -30,8 +30,8 @@ impl Binaries {
         self.progress.awaits_etcd_change() || self.reader.is_mixed()
     }
 
-    /// Whether the member runs etcd, is about to, or has not yet published which server it runs in
-    /// a cluster that an etcd can join.
+    /// Whether the member runs etcd or is about to. Also true if the member has not yet published
+    /// which server it runs, and an etcd can join the cluster.
     pub fn may_run_etcd(&self, member: u64) -> bool {
         self.is_mixed() && self.reader.storage_uuid(member).is_none()
     }

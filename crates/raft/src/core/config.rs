@@ -16,11 +16,11 @@ use crate::core::error::StartError;
 use crate::core::identity::{bootstrap_member_id, cluster_id};
 use crate::core::types::Peer;
 
-/// Simulation hook: receives the completion callback of each log operation, in the order in which
-/// the operations are requested, and returns a callback that can run at a time of its choice.
+/// Simulation hook that delays log operations. It receives the completion callback of each
+/// operation, in request order, and returns a replacement that decides when the original runs.
 pub type CompletionHook = Arc<dyn Fn(&Log, DoneCallback) -> DoneCallback + Send + Sync>;
 
-/// Receives a short text whenever a long step of the start has made progress.
+/// A callback that receives a short message whenever a long startup step has made progress.
 pub type StartReport = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// The reason why a starting member does not participate in its cluster yet, possibly for a long
@@ -83,8 +83,8 @@ pub struct NodeConfig {
     pub log_segment_bytes: u64,
     /// `--wal-dir`: the log directory of an etcd that used this data directory, if it is elsewhere.
     pub etcd_wal_dir: Option<PathBuf>,
-    /// Whether taking over etcd's data opens a rollback window, and whether a window that is
-    /// already open stays open.
+    /// Whether taking over etcd's data opens a rollback window (a period in which the member can
+    /// return to etcd), and whether an open window stays open.
     pub wants_window: bool,
     /// The value of `--quota-backend-bytes` that etcd would run with after a rollback; 0 if not
     /// set.
@@ -99,7 +99,7 @@ pub struct NodeConfig {
     /// Publishes the reason why the startup is waiting; `None` while it is not waiting.
     pub standby: watch::Sender<Option<Standby>>,
     /// Called before the node ends with `Ending::Restart`. The callback may exit the process
-    /// instead, in which case the data directory still belongs to etcd.
+    /// instead of returning; the data directory then still belongs to etcd.
     pub before_restart: Arc<dyn Fn() + Send + Sync>,
     /// Simulated parts of the machine. Only simulations set this.
     pub simulated: Option<Simulated>,
@@ -213,7 +213,8 @@ impl NodeConfig {
             heartbeat_interval: election_timeout * 9 / 20,
             // The `campaign` module decides when to start an election.
             election_timeout_min: election_timeout - 1,
-            // For this time after a heartbeat, a member votes for no other candidate.
+            // The leader lease: for this time after a heartbeat, a member votes for no other
+            // candidate.
             election_timeout_max: election_timeout,
             // openraft's election timer is enabled only after a failed leadership transfer (see
             // `transfer`).

@@ -16,7 +16,8 @@ const TERMS_PER_EPOCH: u64 = 10_000_000;
 /// represented exactly in JavaScript and jq.
 const FIRST_SECOND: Duration = Duration::from_secs(1_767_225_600);
 
-/// The number of the epoch that a term belongs to.
+/// Returns the number of the epoch that `term` belongs to. An epoch is a range of terms, and each
+/// restore or recovery begins a new one.
 #[must_use]
 pub fn epoch_of(term: u64) -> u64 {
     term / TERMS_PER_EPOCH

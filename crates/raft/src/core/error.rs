@@ -116,7 +116,7 @@ impl StartError {
         Self::Consensus(Box::new(error))
     }
 
-    /// The error of a member that is fenced.
+    /// Returns the startup error of a member that is fenced (permanently barred from its cluster).
     pub fn fenced(member: u64, fence: Fence) -> Self {
         match fence {
             Fence::Emptied => Self::AlreadyBootstrapped(member),

@@ -14,7 +14,7 @@ use crate::core::connect::{PeerConnector, channel_to};
 /// The HTTP/2 connection preface, followed by an empty SETTINGS frame.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 /// The response of a Go HTTP/1.1 server to the preface, without the `Date` header. The peer port of
-/// etcd 3.6 and 3.7 responds this way, but so may a proxy.
+/// etcd 3.6 and 3.7 responds this way, but a proxy may do so too.
 const GO_REFUSAL: [&str; 3] =
     ["HTTP/1.1 400 Bad Request", "Connection: close", "Content-Length: 0"];
 const ANSWER_TIME: Duration = Duration::from_secs(10);

@@ -53,8 +53,8 @@ pub struct Progress {
 #[derive(Debug, Default)]
 struct LogProgress {
     last_index: AtomicU64,
-    /// The highest value of `last_index` since startup. `last_index` can decrease, because the log
-    /// is truncated before a snapshot replaces it.
+    /// The highest value that `last_index` has had since startup. `last_index` can decrease,
+    /// because the log is truncated before a snapshot replaces it.
     highest_index: AtomicU64,
     /// The commit index that is saved on disk. The next startup applies the log at least up to this
     /// index.
@@ -75,7 +75,7 @@ struct VoteProgress {
     voted_term: AtomicU64,
     /// The term in which this member is leader according to its own vote; 0 if it is not leader.
     leading_term: AtomicU64,
-    /// The term in which this member is a candidate; 0 = none.
+    /// The term in which this member is a candidate; 0 if it is not a candidate.
     candidate_term: AtomicU64,
     /// The last log index at the time when this member was last elected.
     last_index_when_elected: AtomicU64,
@@ -97,8 +97,8 @@ struct ApplyProgress {
 /// The last contact from a leader, which the services that receive a leader's messages update.
 #[derive(Debug, Default)]
 struct LeaderContact {
-    /// Time of the last contact from a leader, in milliseconds since the start, plus one. It is 0
-    /// if there was none.
+    /// Time of the last contact from a leader, in milliseconds since startup, plus one. It is 0 if
+    /// there was none.
     accepted_ms: AtomicU64,
     heard: Mutex<Option<Heard>>,
 }
@@ -237,15 +237,16 @@ impl Progress {
         self.applied.index.load(Ordering::Acquire)
     }
 
-    /// Whether the log that this member found at startup may contain committed entries that are not
-    /// applied yet.
+    /// Whether the log, as it was at startup, may contain committed entries that are not applied
+    /// yet.
     pub(crate) fn is_behind(&self) -> bool {
         // An applied entry of a later term follows everything that was committed before startup.
         let has_later = self.applied.term.load(Ordering::Acquire) > self.at_start.term;
         self.applied() < self.at_start.index && !has_later
     }
 
-    /// The epoch that this member's log belongs to.
+    /// The epoch of this member's log. An epoch is a range of terms, and each restore or recovery
+    /// begins a new one.
     pub(crate) fn epoch(&self) -> u64 {
         epoch_of(self.applied.term.load(Ordering::Acquire).max(self.last_term_at_start))
     }
@@ -444,7 +445,7 @@ impl Progress {
         self.vote.is_saving.load(Ordering::SeqCst)
     }
 
-    /// How many terms have begun since the last one with a leader, or since the start.
+    /// The number of terms that have begun since the last term with a leader, or since startup.
     pub(crate) fn terms_without_leader(&self) -> u64 {
         let elected = self.vote.elected.lock().map_or(0, |(term, _)| term);
         self.voted_term().saturating_sub(elected.max(self.at_start.term))
@@ -465,8 +466,8 @@ impl Progress {
     pub(crate) fn note_round_trip(&self, took: Duration) {
         let mut longest = self.round_trip.lock();
         let (known, at) = *longest;
-        // Replace an expired maximum. After twice its duration, a member that still has that
-        // latency would have responded again.
+        // Replace the maximum once it is older than twice its own length. A member that still had
+        // that latency would have responded again by then.
         if took >= known || at.elapsed() > 2 * known {
             *longest = (took, Instant::now());
         }
@@ -489,8 +490,9 @@ impl Progress {
     ///
     /// Once leadership is confirmed, `committed` covers every acknowledged write, because this
     /// member updates the commit index before it applies an entry or sends that index to another
-    /// member. Right after an election, entries that earlier leaders acknowledged may be above the
-    /// local commit index, but they were in the log when this member was elected.
+    /// member. Right after an election, the local commit index may not cover all entries
+    /// acknowledged by earlier leaders, but those entries were in the log when this member was
+    /// elected.
     pub(crate) fn leadership(&self) -> Option<Leadership> {
         let term = self.leading_term();
         if term == 0 {

@@ -50,7 +50,8 @@ fn a_member_is_behind_until_it_has_applied_what_it_found() {
     assert!(progress.is_behind());
     progress.set_applied(at(2, 9));
     assert!(!progress.is_behind());
-    // The end of this member's log was never committed, and the others continued without it.
+    // The last entries of this member's log were never committed, and the other members continued
+    // without them.
     let progress = Progress::new(MemberId(7), Term(3), at(2, 5), at(3, 90));
     progress.set_applied(at(4, 6));
     assert!(!progress.is_behind());

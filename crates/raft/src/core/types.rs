@@ -94,8 +94,8 @@ impl PartialEq for Peer {
 pub struct Commands(pub Bytes);
 
 impl Commands {
-    /// Whether the batch also carries the same entry in etcd's format, as the batches of a mixed
-    /// cluster do.
+    /// Whether the batch also carries the same entry in etcd's format, as the batches of a cluster
+    /// with both etcd and Kelson members do.
     pub(crate) fn has_original(&self) -> bool {
         <Carrier as prost::Message>::decode(self.0.clone()).is_ok_and(|it| it.original.is_some())
     }

@@ -150,8 +150,8 @@ pub fn encode_vote_request(
 
 /// Decodes a vote or pre-vote request. `followed` is the member that the receiver last voted for.
 /// Neither Kelson's nor etcd's protocol names the leader that started a leadership transfer, so
-/// `followed` is used: that leader led the term before the candidate's, and a term has only one
-/// leader.
+/// `followed` is used: that member led the term that precedes the candidate's term, and a term has
+/// only one leader.
 pub fn decode_vote_request(
     request: &peer::VoteRequest,
     followed: u64,

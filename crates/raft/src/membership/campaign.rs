@@ -45,8 +45,8 @@ pub(crate) struct VoteRequests {
     predecessors: Mutex<Predecessors>,
 }
 
-/// The voters with an earlier slot. This member yields to any of them to which it has granted a
-/// pre-vote after `since`.
+/// The voters whose campaign slot (turn to start an election) precedes this member's. This member
+/// yields to such a voter if it has granted that voter a pre-vote after `since`.
 #[derive(Debug)]
 struct Predecessors {
     since: Instant,
@@ -104,16 +104,16 @@ impl VoteRequests {
         self.granted.lock().insert(candidate, Instant::now());
     }
 
-    /// Whether a voter with an earlier slot is campaigning in this election. If both candidates
-    /// continued, each would vote for itself, and neither would win.
+    /// Whether a voter with an earlier campaign slot is campaigning in this election. If both
+    /// candidates continued, each would vote for itself, and neither would win.
     pub(crate) fn is_superseded(&self) -> bool {
         let predecessors = self.predecessors.lock();
         let granted = self.granted.lock();
         granted.iter().any(|(id, at)| predecessors.voters.contains(id) && *at >= predecessors.since)
     }
 
-    /// Whether no outstanding reply can still make this member a candidate, or the leader of
-    /// `candidate_term` if that is not 0.
+    /// Whether the election is over for this member: no outstanding reply can still make it a
+    /// candidate or, if `candidate_term` is not 0, the leader of that term.
     fn is_decided(&self, candidate_term: u64) -> bool {
         let is_asked = self.term.load(Ordering::Acquire) >= candidate_term;
         is_asked && self.under_way.load(Ordering::Acquire) == 0
@@ -174,11 +174,13 @@ pub(crate) struct Signals {
     pub(super) streams: Mutex<BTreeMap<u64, Streams>>,
     /// Notified when a replication stream has ended, or the leader's host does not respond.
     pub(super) leader_suspected: Notify,
-    /// The term of the leader whose host is probed whenever its heartbeats stop.
+    /// The term of the leader that is being monitored. Its host is probed whenever its heartbeats
+    /// stop.
     pub(super) probed_term: AtomicU64,
     /// The last message from the leader before its host stopped responding.
     pub(super) vanished_after: Mutex<Option<Heard>>,
-    /// The last term in which this member has ended its leader's lease early.
+    /// The last term in which this member ended the leader lease early. During that lease, a
+    /// follower votes for no other candidate.
     pub(super) lease_ended_term: AtomicU64,
     pub(crate) refused_candidate: Notify,
     /// Notified when a heartbeat arrives.
@@ -264,8 +266,8 @@ impl Campaign {
                     + random_part_of(self.election_timeout / 20);
                 may_go_next = !self.progress.awaits_leader();
             }
-            // Campaign earlier after refusing a pre-vote: the refused candidate has used its slot,
-            // and may lack entries that this member has.
+            // Campaign earlier after refusing a pre-vote: the refused candidate has had its turn to
+            // campaign, and may lack entries that this member has.
             if has_refused && may_go_next {
                 due = due.min(last_contact + self.election_timeout + slot.delay / 20);
             }
@@ -313,9 +315,9 @@ impl Campaign {
         }
         self.vote_requests.is_pre_vote_refused.store(false, Ordering::Release);
         *self.vote_requests.predecessors.lock() = Predecessors { since, voters };
-        // openraft ignores the election trigger on a member that is not a voter. A member whose own
-        // log removes it from the voters must still campaign while that entry is uncommitted: the
-        // other members may need its vote, and their logs may be shorter.
+        // openraft ignores the election trigger on a member that is not a voter. But a member must
+        // still campaign while the entry that removes it from the voters is uncommitted: the other
+        // members may need its vote, and their logs may be shorter.
         //
         // After a lost election, `candidate_term` keeps the term of that election until the
         // next one.

@@ -171,7 +171,7 @@ impl MembershipChanger {
     /// Completes any unfinished change, and returns the base for the next one. The caller must hold
     /// `change_lock`.
     async fn settle(&self) -> Result<ChangeBase, Error> {
-        // The change is based on the members table, so first apply everything committed before.
+        // The change is based on the members table, so first apply everything committed so far.
         let index = self.leadership_check.read_index(&self.raft, None).await;
         let index = index.map_err(|ConsensusStopped| Error::Stopped)?.ok_or(Error::NotLeader)?;
         // openraft's indexes start at 0. Waiting for only half the timeout leaves the caller time
@@ -474,7 +474,7 @@ impl MembershipChanger {
     }
 
     /// The peer URLs set by `kelson readdress`, if they can all be written in one log entry. That
-    /// is not possible in a mixed cluster.
+    /// is not possible while any member may run etcd.
     fn addresses(&self) -> Option<PeerUrls> {
         self.peers.moved().peer_urls().filter(|_| !self.peers.binaries().is_mixed())
     }
@@ -577,7 +577,8 @@ impl MembershipChanger {
         Ok(())
     }
 
-    /// A member that is a voter in the members table, a learner in openraft, and has caught up.
+    /// Finds a member that has caught up and is a voter in the members table, but still a learner
+    /// in openraft.
     fn waiting_voter(&self) -> Option<Member> {
         let (is_leader, voters) = {
             let metrics = self.raft.server_metrics();

@@ -20,7 +20,7 @@ const STALL_ELECTION_TIMEOUTS: u32 = 2;
 /// timeouts.
 const EXHAUSTED_ELECTION_TIMEOUTS: u32 = 4;
 
-/// The last durable index and when it was reached, while later entries wait for the disk.
+/// Tracks entries that wait for the disk: the last durable index, and when it was reached.
 #[derive(Clone, Copy, Debug)]
 struct WaitingEntries {
     durable: u64,
@@ -92,7 +92,7 @@ impl DiskStallMonitor {
                 || apply_stall >= self.election_timeout * STALL_ELECTION_TIMEOUTS
                 || disk.unsynced_bytes.load(Relaxed) > self.bytes_max
                 || reader.is_writer_behind();
-            // A full disk is reported through other errors, so it does not count as exhausted.
+            // A full disk is reported through other errors, so it does not set `is_exhausted`.
             let is_full = || {
                 !self.log.can_grow() || reader.disk_space().is_some_and(|space| space.is_short())
             };

@@ -16,8 +16,8 @@ use openraft::raft::TransferLeaderRequest;
 use super::campaign::{Campaign, Signals, Streams};
 use crate::core::types::Vote;
 
-/// After a leader crash, the campaign slots of the voters are this many times closer together than
-/// after an election timeout.
+/// After a leader crash, the voters take their turns to campaign at intervals that are this many
+/// times shorter than after an election timeout.
 const SPEEDUP: u32 = 12;
 /// The number of connection attempts to the leader after its stream has ended. Several are needed,
 /// because a dying process may still accept connections.
@@ -69,7 +69,7 @@ impl Campaign {
 
     /// Waits until a new message from the leader arrives or the leader is detected as lost. The
     /// candidate may have detected the loss one heartbeat earlier than this member, and refusing
-    /// its pre-vote would waste its campaign slot.
+    /// its pre-vote would waste its turn to campaign.
     async fn wait_for_probe(&self) {
         let heard = || self.progress.heard_within(self.election_timeout);
         let Some(last) = heard() else { return };

@@ -33,8 +33,8 @@ const ANSWER_PART: u32 = 25;
 /// On a link with a high latency, the wait after the last connection attempt lasts this many round
 /// trips.
 const ROUND_TRIPS: u32 = 3;
-/// A round-trip time that is long enough to extend the probe is measured again after this many
-/// election timeouts, because this process may just have been busy during the measurement.
+/// If the measured round-trip time is long enough to extend the probe, it is measured again after
+/// this many election timeouts. This process may just have been busy during the first measurement.
 const MEASURE_ELECTION_TIMEOUTS: u32 = 3;
 
 /// Watches the host of each leader that this member follows.

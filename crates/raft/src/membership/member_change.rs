@@ -63,9 +63,9 @@ pub(crate) fn is_open(change: &ChangeMembersRequest, reader: &Reader) -> bool {
     }
 }
 
-/// Whether `refusal` only means that the change was already made. A caller checks this after
-/// retrying a request whose first outcome was unknown. Member ids are never reused, so the change
-/// cannot be another caller's.
+/// Whether `refusal` only means that an earlier attempt already made the change. A caller checks
+/// this after retrying a request whose first outcome was unknown. Member ids are never reused, so
+/// the change cannot be another caller's.
 pub(crate) fn is_already_made(
     change: &ChangeMembersRequest,
     refusal: Error,

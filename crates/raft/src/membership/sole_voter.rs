@@ -35,8 +35,9 @@ pub(crate) async fn lead_unless_outdated(
     let learners = campaign.raft.with_raft_state(|state| {
         Vec::from_iter(state.membership_state.effective().membership().non_write_voter_ids())
     });
-    // Keep only the members that are learners in both places. The members table may be older than
-    // the log, and Raft treats a new voter as a learner until it has caught up.
+    // Keep only the members that are learners in both the members table and the Raft membership.
+    // The members table may be older than the log, and Raft treats a new voter as a learner until
+    // it has caught up.
     let learners = learners.await.map_err(StartError::consensus)?;
     rows.retain(|row| row.is_learner && learners.contains(&row.id));
     let mut outdated = peers.fenced();
@@ -54,8 +55,8 @@ pub(crate) async fn lead_unless_outdated(
 }
 
 /// Runs `asking`, and always waits for the whole `time`, because a later incoming request may
-/// reveal more than the responses do. No member can reach a paused process, so a pause counts as
-/// one step at most.
+/// reveal more than the responses do. The wait consists of `STEPS` sleeps. No member can reach a
+/// paused process, so a pause of the process counts as one sleep at most.
 async fn listen(time: Duration, asking: impl Future<Output = ()>) {
     let listening = async {
         for _ in 0..STEPS {
@@ -78,7 +79,7 @@ async fn ask_known_members(
         let otherwise = adapter.describe(&config.connect, &url);
         if let Ok(description) = describe_or(&config.connect, &url, otherwise).await {
             // Trust only the response of a learner: a member that has been removed may still belong
-            // to the cluster that was lost.
+            // to the old cluster, from before a recovery.
             let is_learner = |id| learners.iter().any(|row| row.id == id);
             let is_promoted = learners.iter().any(|row| row.peer_ur_ls.contains(&url))
                 && description.members.iter().any(|row| !row.is_learner && is_learner(row.id));

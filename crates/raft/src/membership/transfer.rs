@@ -60,7 +60,7 @@ impl LeadershipTransfer {
     }
 
     /// Recovers from a failed transfer. If this member is still leader of `term` after the other
-    /// voters have had their campaign slots, it campaigns itself. Only openraft's own election
+    /// voters have had their turns to campaign, it campaigns itself. Only openraft's own election
     /// timer makes a leader campaign, so that timer is enabled until the term is over.
     async fn campaign_after_failure(self, term: u64) {
         let is_stuck = || {

@@ -8,7 +8,8 @@ impl Node {
         self.inner.proposer.is_short_of_disk(&self.inner.reader)
     }
 
-    /// The free bytes of this member's disk beyond its reserve.
+    /// The free bytes on this member's disk, not counting the reserve that client writes must leave
+    /// free.
     pub fn disk_room(&self) -> u64 {
         self.inner.proposer.disk_room(&self.inner.reader)
     }

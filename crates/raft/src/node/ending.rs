@@ -21,8 +21,8 @@ pub enum Ending {
     Restart,
 }
 
-/// The state of a member that runs with etcd's files still in place, until it first has a vote or
-/// an entry to write.
+/// The state of a member whose data directory still belongs to etcd. The member waits until it has
+/// a first vote or entry to write.
 pub(super) struct Waiting {
     pub(super) barrier: Arc<WriteBarrier>,
     takeover: Mutex<Option<Box<dyn PendingFiles>>>,

@@ -80,8 +80,8 @@ impl Node {
         self.inner.succession.log_transfer(target, reason, None);
     }
 
-    /// The time at which this member, as leader, sent the last message that a quorum has
-    /// acknowledged. No other member had been elected by that time.
+    /// The send time of the newest message from this leader that a quorum has acknowledged. No
+    /// other member had been elected by that time.
     pub fn quorum_acknowledged(&self) -> Option<Instant> {
         let Inner { raft, progress, .. } = &*self.inner;
         quorum_acknowledged(raft, progress)
@@ -101,8 +101,8 @@ impl Node {
     }
 
     /// Returns the ids of the leases that are granted by the entries after `from`, up to and
-    /// including `to`. Returns `None` if the log does not contain these entries, or if any of them
-    /// belongs to neither the term of `from` nor that of `to`. Blocks while it reads the log.
+    /// including `to`. Returns `None` if the log does not contain these entries, or if one of them
+    /// has a term other than the terms of `from` and `to`. Blocks while it reads the log.
     pub fn leases_granted_between(&self, from: LogId, to: LogId) -> Option<HashSet<i64>> {
         let log = &self.inner.log;
         if from.index > to.index || log.id_at(from.index) != Some(from) && log.purged() != from {

@@ -53,7 +53,8 @@ use crate::transport::forwarded::Forwarded;
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::pipeline::Pipeline;
 
-/// Pause between two attempts of a starting member to pass a read barrier.
+/// Pause before a starting member retries its read barrier (the wait until it has applied all
+/// committed entries).
 const READY_RETRY: Duration = Duration::from_millis(50);
 
 /// A member of a cluster. Clones are handles to the same member.
@@ -92,7 +93,8 @@ struct Inner {
     storage_uuid: [u8; 16],
     /// Set only while the data directory still belongs to etcd.
     waiting: Option<Waiting>,
-    /// The second log, if the member had one at startup, and the task that maintains it.
+    /// The copy of the log in etcd's format, if the member had one at startup, and the task that
+    /// maintains it.
     second_log: Option<(Arc<dyn SecondLog>, JoinHandle<()>)>,
     /// Holds the lock on the data directory. The `consensus_watch` task holds another reference.
     data_dir: Mutex<Option<Arc<DataDir>>>,
@@ -163,8 +165,8 @@ impl Node {
         self.inner.peers.removed().subscribe()
     }
 
-    /// Returns a watch that becomes true when this member is fenced, because its data directory is
-    /// an old copy or has been emptied. The member must then stop.
+    /// Returns a watch that becomes true when this member is fenced (barred from the cluster),
+    /// because its data directory is an old copy or has been emptied. The member must then stop.
     pub fn outdated(&self) -> watch::Receiver<bool> {
         self.inner.peers.fenced()
     }

@@ -52,7 +52,7 @@ pub struct OpenedFiles {
     pub memberships: Vec<(LogId, Membership)>,
     /// The index of the last unapplied membership change by an etcd; 0 if there is none.
     pub last_etcd_change: u64,
-    /// Where the members can be reached, if `kelson readdress` was used.
+    /// The new peer URLs of the members, if `kelson readdress` has set them.
     pub addresses: Option<Addresses>,
 }
 
@@ -70,7 +70,8 @@ pub struct FirstStart {
 /// The [hooks](crate::hooks) of one member. The function fields are factories, which are called
 /// once the components that their hook needs exist.
 pub struct Hooks {
-    /// The copy of the log in etcd's format. Set only during a rollback window.
+    /// The copy of the log in etcd's format. Set only during a rollback window, while the member
+    /// can still return to etcd.
     pub second_log: Option<Arc<dyn SecondLog>>,
     /// The files of etcd. Set only while the data directory still belongs to etcd.
     pub pending_files: Option<Box<dyn PendingFiles>>,

@@ -76,15 +76,15 @@ impl Node {
 
     /// Checks whether the error of an RPC over [`Node::peer_channel`] reports that this member was
     /// removed from the cluster. A removed learner depends on this check, because it never requests
-    /// votes and no leader contacts it. A restored member ignores such a notice from a member of
-    /// the cluster from before the restore.
+    /// votes and no leader contacts it. A restored member ignores such a notice if the sender
+    /// belongs to the old cluster, from before the restore.
     pub fn check_refusal(&self, member: u64, status: &tonic::Status) {
         self.inner.peers.check_refusal(Some(member), status);
     }
 
-    /// Builds a request for [`Node::peer_channel`] that notifies its receiver of its removal from
-    /// the cluster, so that the receiver stops. A member that misses this request learns of its
-    /// removal from the next RPC that it sends.
+    /// Builds a removal notice to send over [`Node::peer_channel`]. It informs the receiver that it
+    /// was removed from the cluster, so that it stops. A member that misses this request learns of
+    /// its removal from the next RPC that it sends.
     pub fn removal_notice<T>(message: T) -> tonic::Request<T> {
         Peers::removal_notice(message)
     }

@@ -46,15 +46,15 @@ impl Node {
         self.inner.proposer.propose(source, op).await
     }
 
-    /// Whether the commands of a connection wait because its client sends more than its share.
+    /// Whether the connection `flow` has commands queued because its client sends more than its
+    /// fair share.
     pub fn is_backlogged(&self, flow: Flow) -> bool {
         self.inner.proposer.is_backlogged(flow)
     }
 
     /// Like [`Node::propose`], but only while this member leads `term`; the command is never
     /// forwarded to another leader. Use it for decisions based on the leader's own clock, such as
-    /// lease expiry: a leader that has been deposed without noticing must not have them carried
-    /// out.
+    /// lease expiry: they must not take effect if the leader was deposed without noticing.
     ///
     /// # Errors
     /// As [`Node::propose`]; `NotProposed` with `NotLeader` if this member does not lead the term.

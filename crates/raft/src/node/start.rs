@@ -63,9 +63,9 @@ impl Node {
 }
 
 impl Inner {
-    /// Sends one RPC to each other member. A member without a log sends no other RPCs, and the
-    /// other members learn its address from its RPCs while its host name still resolves to the
-    /// address of its predecessor.
+    /// Sends one RPC to each other member. A member without a log sends no other RPCs, but the
+    /// other members need one to learn its address while its host name still resolves to the member
+    /// that it replaces.
     fn announce(&self) {
         for id in self.peers.members().into_iter().filter(|id| *id != self.member_id) {
             let (link, within) = (self.peers.link(id), self.timeout);

@@ -18,7 +18,7 @@ impl Node {
         let status = self.inner.status.borrow().clone();
         let mut status = status.with_positions(progress);
         status.drop_silent_leader(LeaderLiveness::now(raft, progress, *election_timeout));
-        // A new voter is a learner in Raft until it has caught up. Clients see what was requested,
+        // A new voter is a learner in Raft until it has caught up. Clients see the requested role,
         // which is in the members table.
         let id = self.inner.member_id;
         if status.is_learner || status.awaits_vote {

@@ -37,8 +37,9 @@ pub(crate) fn record_of(reader: &Reader, id: u64, named: Option<[u8; 16]>) -> Re
     }
 }
 
-/// Builds the error that refuses a member of another incarnation. The error carries this member's
-/// revision, which `kelson doctor` shows.
+/// Builds the error that refuses a member of another incarnation (one of the two clusters was
+/// restored or bootstrapped again). The error carries this member's revision, which `kelson doctor`
+/// shows.
 pub(super) fn dispute(reader: &Reader, id: u64) -> Status {
     let mut refusal = Status::failed_precondition(format!(
         "member {id:x} or its peer has another data directory than before: one of them was emptied, \
@@ -48,19 +49,22 @@ pub(super) fn dispute(reader: &Reader, id: u64) -> Status {
     refusal
 }
 
-/// If `refusal` comes from a member of another incarnation, returns the revision of that member.
+/// If `refusal` comes from a member of another incarnation of the cluster (such as the one before a
+/// restore), returns the revision of that member.
 #[must_use]
 pub fn disputed_revision(refusal: &Status) -> Option<i64> {
     refusal.metadata().get(DISPUTED)?.to_str().ok()?.parse().ok()
 }
 
 impl Peers {
-    /// Returns a watch that becomes true once this member is fenced.
+    /// Returns a watch that becomes true once this member is fenced (permanently barred from the
+    /// cluster).
     pub(crate) fn fenced(&self) -> watch::Receiver<bool> {
         self.inner.fenced.subscribe()
     }
 
-    /// The error that explains why this member is fenced. Meaningful only once it is fenced.
+    /// The error that explains why this member is fenced (barred from the cluster). Meaningful only
+    /// once it is fenced.
     pub(crate) fn fence_error(&self) -> StartError {
         let fence = self.inner.admission.lock().fence();
         StartError::fenced(self.inner.identity.member_id, fence.unwrap_or(Fence::Reverted))
@@ -82,8 +86,8 @@ impl Peers {
             is_sole_voter: inner.progress.is_sole_voter(),
             voters: inner.reader.voters(),
         };
-        // Hold the lock until the fence is on disk, so that no other task acts on the fence
-        // earlier.
+        // Hold the lock until the fence, which bars this member from the cluster, is on disk. No
+        // other task may act on the fence before that.
         let mut admission = inner.admission.lock();
         let fence = match admission.check(&own, evidence) {
             Verdict::Serve => return Ok(()),
@@ -153,7 +157,8 @@ impl Peers {
     }
 
     /// Whether this cluster was bootstrapped or restored by Kelson, and no etcd has served clients
-    /// in it. An etcd that connects may then belong to the previous incarnation of the cluster.
+    /// in it. An etcd that connects may then belong to the old cluster, from before the bootstrap
+    /// or restore.
     pub fn doubts_etcd(&self) -> bool {
         let reader = &self.inner.reader;
         incarnation_of(reader, self.inner.directory.began_empty).is_some()
@@ -161,7 +166,7 @@ impl Peers {
     }
 
     /// Like `admit_request`, but for an etcd member. `served` lists the members that have served
-    /// clients according to that etcd, which reports them only when it is queried.
+    /// clients according to that etcd. An etcd supplies this list only when it is queried.
     pub fn admit_etcd(
         &self,
         id: u64,
@@ -217,8 +222,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Fences this member, because it lacks the entry at `index` although it has acknowledged that
-    /// entry to `leader`.
+    /// Fences this member (bars it from the cluster), because it lacks the entry at `index`
+    /// although it has acknowledged that entry to `leader`.
     pub fn admit_loss(&self, leader: u64, index: u64) -> Result<(), Status> {
         tracing::error!(
             "{}",
@@ -249,8 +254,8 @@ impl Peers {
     pub(crate) fn is_outgrown(&self, description: &DescribeReply) -> bool {
         let inner = &self.inner;
         let Identity { cluster_id, member_id } = inner.identity;
-        // If the other member's view is not later, this member has left that cluster and formed a
-        // cluster of its own.
+        // If the other member's epoch is earlier, or it lacks a removal that is known here, then
+        // this member has left that cluster and formed a cluster of its own.
         let is_later = description.history >= inner.progress.epoch()
             && inner.reader.removed_members().iter().all(|id| description.removed.contains(id));
         description.cluster_id == cluster_id

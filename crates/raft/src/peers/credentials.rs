@@ -29,12 +29,14 @@ pub(super) const SERVED: &str = "kelson-served";
 pub(super) const SERVED_ALONE: &str = "kelson-served-alone";
 /// The last entry that a sender without a leader has applied, as `TERM.INDEX`.
 pub(super) const APPLIED: &str = "kelson-applied";
-/// The incarnation of the sender's cluster, if known.
+/// The incarnation of the sender's cluster, if known: the revision at which the cluster was
+/// restored, or a fixed value if it was bootstrapped.
 pub(super) const INCARNATION: &str = "kelson-incarnation";
 /// Present if the sender's peer URLs lead to a proxy, so that a refused connection does not prove
 /// that the sender has crashed.
 pub(crate) const PROXIED: &str = "kelson-proxied";
-/// The epoch that the sender's log belongs to. Older versions do not send this key.
+/// The epoch of the sender's log: a range of terms that begins with a restore or recovery. Older
+/// versions do not send this key.
 pub(super) const EPOCH: &str = "kelson-history";
 
 /// After this time without a leader, a member includes its last applied entry in its RPCs.
@@ -137,8 +139,8 @@ impl Interceptor for Credentials {
 }
 
 pub(super) fn incarnation_of(reader: &Reader, began_empty: bool) -> Option<Incarnation> {
-    // Check the voters before the import marker, and both before the restore revision, because a
-    // snapshot may be installed in between.
+    // Read the voters first, then whether the state is imported, and the restore revision last,
+    // because a snapshot may be installed between these reads.
     let is_founded = began_empty && !reader.voters().is_empty() && !reader.is_imported();
     reader.restored_at().map(Incarnation).or(is_founded.then_some(Incarnation::FOUNDED))
 }

@@ -41,8 +41,7 @@ pub struct Link {
     /// successful RPC; 0 if none was.
     logged: AtomicU8,
     counters: Mutex<PeerCounters>,
-    /// Whether the member reported that it has no watchers, in its last reply on a heartbeat
-    /// stream.
+    /// Whether the member's last reply on a heartbeat stream reported that it has no watchers.
     pub(crate) is_unwatched: AtomicBool,
     /// When the member last forwarded a write or a read to this member.
     last_request: Mutex<Option<Instant>>,
@@ -169,7 +168,7 @@ impl Link {
         client_on(&self.control)
     }
 
-    /// The channel of [`Link::control`].
+    /// Returns the channel for heartbeats, votes and read indexes; see [`Link::control`].
     pub(crate) fn control_channel(&self) -> PeerChannel {
         self.control.clone()
     }
@@ -238,8 +237,8 @@ impl Link {
     pub(crate) fn note_failure(&self, status: &Status) {
         *self.active_since.lock() = None;
         self.counters.lock().send_failures += 1;
-        // Log a refusal even if a connection failure was logged before, because the refusal carries
-        // a reason.
+        // Log a refusal even if a connection failure was already logged, because the refusal
+        // carries a reason.
         let kind = if status.code() == tonic::Code::FailedPrecondition { REFUSED } else { FAILED };
         if self.logged.fetch_max(kind, Ordering::Relaxed) < kind {
             // Startup scripts search for an `error` field with exactly this text, so the rest goes

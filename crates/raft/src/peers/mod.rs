@@ -41,8 +41,8 @@ use crate::peers::moved::Moved;
 use crate::peers::route::{AdapterRoutes, MISDIALED, Route, Target};
 
 // Further metadata keys, in addition to those in `credentials`.
-/// In an error response: the two members belong to different incarnations. The value is the
-/// revision of the refusing member.
+/// In an error response: the two members belong to different incarnations of the cluster, as after
+/// a restore. The value is the revision of the refusing member.
 const DISPUTED: &str = "kelson-disputed";
 /// In a heartbeat: the highest committed index that the receiver has acknowledged to the sender.
 pub(crate) const ACKNOWLEDGED: &str = "kelson-acknowledged";
@@ -50,8 +50,8 @@ pub(crate) const ACKNOWLEDGED: &str = "kelson-acknowledged";
 pub(crate) const HEARTBEAT_STREAM: &str = "kelson-heartbeat-stream";
 /// Index of the sender's last log entry, in the reply that opens a stream of entries.
 const LAST_INDEX: &str = "kelson-last";
-/// In an error response: the caller was removed from the cluster. In a request: the receiver was
-/// removed.
+/// In an error response, this key means that the caller was removed from the cluster. In a request,
+/// it means that the receiver was removed.
 const REMOVED: &str = "kelson-removed";
 
 /// HTTP/2 flow control windows: maximum bytes in flight from one member, per stream and per
@@ -279,9 +279,10 @@ impl Peers {
         }
         let is_later = || id(EPOCH).is_ok_and(|it| self.check_epoch(from, it).is_ok());
         if to != member_id {
-            // A founding member that was replaced and later emptied computes its original id again,
-            // while the other members still address its replacement at this URL. Their request lets
-            // the admission rule fence it.
+            // Suppose that a founding member was replaced, and the data directory of the
+            // replacement is later emptied. The member then computes the founder's id again, while
+            // the other members still send requests for the replacement's id. Such a request lets
+            // the admission rule fence the member.
             let are_unknown = !inner.knows_member(from) && !inner.knows_member(to);
             if inner.progress.is_sole_voter() && are_unknown && is_later() {
                 drop(self.admit_request(from, metadata));
@@ -319,8 +320,9 @@ impl Peers {
         Ok(from)
     }
 
-    /// Refuses a leader or a candidate from an earlier epoch. The refused member must not learn
-    /// this member's term, or it could be elected in a higher term.
+    /// Refuses a leader or a candidate from an earlier epoch, that is, from before a restore or
+    /// recovery. The refused member must not learn this member's term, or it could be elected in a
+    /// higher term.
     pub fn check_term(&self, from: u64, term: u64) -> Result<(), Status> {
         self.check_epoch(from, epoch_of(term))
     }
@@ -335,8 +337,8 @@ impl Peers {
         )))
     }
 
-    /// Checks a member's reply: its data directory must be the same as before, and its log must
-    /// not have lost acknowledged entries.
+    /// Checks a member's reply: its data directory must be the one on record for that member, and
+    /// its log must not have lost acknowledged entries.
     pub fn check_reply<T>(
         &self,
         link: &Link,
@@ -398,7 +400,7 @@ impl Peers {
     }
 }
 
-/// The data directory that a member named at the beginning of a call.
+/// The data directory that a member named in the metadata at the beginning of an RPC.
 #[derive(Clone)]
 pub(crate) struct NamedDataDir {
     reader: Reader,

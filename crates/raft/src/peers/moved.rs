@@ -1,8 +1,8 @@
 //! Holds the peer URLs that `kelson readdress` has set, until they are written to the log.
 //!
 //! A cluster of only Kelson members writes all URLs in one membership change. etcd's format needs
-//! one change for each member, so the addresses stay in effect after such a change while others are
-//! still to be written.
+//! one change for each member, so the addresses stay in effect until the last of these changes is
+//! written.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -25,8 +25,8 @@ pub struct Moved {
     /// A weak reference, because `DataDir` holds the directory lock, which shutdown must release.
     pub(crate) data_dir: Weak<DataDir>,
     pub(crate) reader: Reader,
-    /// Whether this member has asked an etcd to write its new URLs before it had received the rest
-    /// of the log.
+    /// Whether this member has asked an etcd to write this member's new URLs, before receiving the
+    /// rest of the log.
     pub has_asked: AtomicBool,
 }
 
@@ -50,14 +50,14 @@ impl Moved {
         self.addresses.lock().is_some()
     }
 
-    /// Whether the members table still differs from the addresses that are in effect.
+    /// Whether the members table still differs from the addresses that `kelson readdress` has set.
     pub fn is_under_way(&self) -> bool {
         self.beside_rows().is_some_and(|(rows, urls)| unwritten(&rows, &urls).next().is_some())
     }
 
-    /// Keeps the addresses in effect beyond `change`, the membership change in etcd's format that
-    /// is applied next, unless no address is left to write after it. `term` is this member's
-    /// current term. This method blocks.
+    /// Keeps the addresses from `kelson readdress` in effect after `change`, unless none is left to
+    /// write. `change` is a membership change in etcd's format that is about to be applied. `term`
+    /// is this member's current term. This method blocks.
     pub(crate) fn renew_for_change(
         &self,
         id: LogId,
@@ -68,12 +68,14 @@ impl Moved {
         let before = self.reader.members();
         let kept = before.iter().filter(|row| !change.remove.contains(&row.id));
         let after = kept.map(|row| change.put.iter().find(|new| new.id == row.id).unwrap_or(row));
-        // A readdress always ends the term, so an entry of the current term was written after it.
+        // `kelson readdress` always ends the term, so an entry of the current term was written
+        // after that command ran.
         self.keep_for(addresses, &Vec::from_iter(after.cloned()), id.term == term)
     }
 
-    /// Keeps the addresses in effect beyond the snapshot that is installed next in a mixed cluster,
-    /// unless no address is left to write after it. `after` is the snapshot's members table.
+    /// Keeps the addresses from `kelson readdress` in effect after a snapshot is installed, unless
+    /// none is left to write. Call this before the installation, in a cluster with etcd members.
+    /// `after` is the snapshot's members table.
     pub(crate) fn renew_for_snapshot(&self, id: LogId, after: &[Member]) -> Result<(), OpenError> {
         let Some(addresses) = self.renewed(id).filter(|_| self.reader.is_mixed()) else {
             return Ok(());
@@ -82,15 +84,15 @@ impl Moved {
         let is_unwritten =
             |id| unwritten(after, &addresses.peer_urls).any(|(other, _)| other == id);
         let written = unwritten(&before, &addresses.peer_urls).filter(|(id, _)| !is_unwritten(*id));
-        // The snapshot is from after the readdress if another member has begun to write the new
-        // URLs.
+        // The snapshot was taken after `kelson readdress` if another member has begun to write the
+        // new URLs.
         let is_later = written.count() > usize::from(self.has_asked.load(Ordering::Relaxed));
         self.keep_for(addresses, after, is_later)
     }
 
     /// Merges the URL updates in `after`, the next members table, into the addresses, and saves the
-    /// addresses if some are left to write. `is_later` is true if `after` is from after the
-    /// readdress.
+    /// addresses if some are left to write. `is_later` is true if `after` is newer than the run of
+    /// `kelson readdress`.
     fn keep_for(
         &self,
         mut addresses: Addresses,
@@ -110,8 +112,8 @@ impl Moved {
         Ok(())
     }
 
-    /// Returns the addresses that are in effect, with their validity extended to the entry `id`.
-    /// Returns `None` if there are none, or if they already cover that entry.
+    /// Returns the current addresses from `kelson readdress`, with their validity extended to the
+    /// entry `id`. Returns `None` if there are none, or if they already cover that entry.
     fn renewed(&self, id: LogId) -> Option<Addresses> {
         let is_newer = self.addresses.lock().as_ref()?.since < id;
         Some(Addresses { since: id, peer_urls: self.peer_urls().filter(|_| is_newer)? })
@@ -127,9 +129,9 @@ pub fn counting(addresses: Addresses, reader: &Reader) -> Option<PeerUrls> {
     unparked(&reader.members(), &addresses.peer_urls)
 }
 
-/// If a delayed request has set a member's URL to [`PARKED`], returns addresses that give this
-/// member its URLs from `moved` again. The other members keep the URLs of their rows, and are
-/// included because a further request may park them too.
+/// Returns the peer URLs to write if a delayed request has left a member at the placeholder URL
+/// [`PARKED`]. That member gets its URLs from `moved` again. The other members keep the URLs of
+/// their rows, and are included because a further request may park them too.
 fn unparked(rows: &[Member], moved: &PeerUrls) -> Option<PeerUrls> {
     let of_move = |row: &Member| moved.get(&row.id).filter(|_| row.peer_ur_ls == [PARKED]);
     let urls = rows.iter().map(|row| (row.id, of_move(row).unwrap_or(&row.peer_ur_ls).clone()));

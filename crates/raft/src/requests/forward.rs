@@ -20,14 +20,14 @@ use crate::peers::link::Link;
 use crate::peers::route::never_sent;
 use crate::requests::repeats::{BatchNumber, Numbering, Unsettled};
 
-/// A metadata key in the reply to a forwarded batch, which means that the leader refused the batch
+/// A metadata key in the reply to a forwarded batch. It means that the leader refused the batch
 /// because its disk is full. The key accompanies the outcome `Busy`, because older members would
 /// treat a new, unknown outcome as `Applied`.
 pub(crate) const NO_SPACE: &str = "kelson-no-space";
 
-/// A metadata key in the reply to a forwarded batch, which means that every copy of the batch gets
-/// the same reply. Release 0.3 does not send the key, so a refusal from that release says nothing
-/// about other copies.
+/// A metadata key in the reply to a forwarded batch. It means that every duplicate of the batch
+/// gets the same reply. Release 0.3 does not send the key, so a refusal from that release says
+/// nothing about other duplicates.
 pub(crate) const FINAL: &str = "kelson-final";
 
 /// The condition under which a batch may enter the log.
@@ -142,8 +142,8 @@ impl Forwarder {
         let lacks_space = has(NO_SPACE);
         let is_first = binding.is_none_or(|binding| !binding.is_repeat);
         let is_only_copy = is_first && answer.as_ref().is_err_and(|status| never_sent(status));
-        // A batch without a binding goes to an etcd leader. This process passes it on directly, so
-        // no proxy can have duplicated it.
+        // A batch that is not bound to a term goes to an etcd leader. This process passes it on
+        // directly, so no proxy can have duplicated it.
         let is_proven = has(FINAL) || is_only_copy || binding.is_none();
         let outcome = self.checked(&link, answer).map(|reply| reply.outcome());
         match outcome {

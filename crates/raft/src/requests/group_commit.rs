@@ -22,12 +22,13 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::core::progress::Progress;
 
-/// The time from the last append until the next group is released, on a follower and on the leader.
+/// The time from the previous append until the next group of writes is released for appending, on a
+/// follower and on the leader.
 const FOLLOWER_INTERVAL: Duration = Duration::from_millis(3);
 const LEADER_INTERVAL: Duration = Duration::from_millis(5);
-/// The concurrency is estimated again after `MISSES_MAX` consecutive groups have timed out without
-/// reaching it, or after `EQUAL_MISSES_MAX` such groups with equal numbers of writes, which is the
-/// pattern of a fixed set of clients.
+/// The number of concurrent writes is estimated again after `MISSES_MAX` consecutive groups have
+/// timed out without reaching the estimate. `EQUAL_MISSES_MAX` such groups are enough if they have
+/// equal numbers of writes, which indicates a fixed set of clients.
 const MISSES_MAX: usize = 32;
 const EQUAL_MISSES_MAX: usize = 3;
 /// A group with this many writes or bytes is released immediately.

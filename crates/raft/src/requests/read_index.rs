@@ -235,7 +235,8 @@ impl LeadershipCheck {
                     "no proof"
                 );
             }
-            // Reconnect at once if the stream had worked before: it may just have been stale.
+            // Reconnect at once if the stream had already served a round: it may just have been
+            // stale.
             if last_round == round_before {
                 tokio::time::sleep(self.election_timeout / 5).await;
             }
@@ -243,7 +244,7 @@ impl LeadershipCheck {
     }
 
     /// Requests confirmations on one stream until the stream fails or ends. `last_round` is the
-    /// last round for which the member was asked.
+    /// newest round that the member was asked to confirm.
     async fn ask_on_stream(
         &self,
         link: &Link,

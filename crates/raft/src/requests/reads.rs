@@ -236,6 +236,6 @@ impl ReadBarriers {
 struct ReadIndexSource {
     raft: Raft,
     forwarder: Forwarder,
-    /// The stream to the leader that was asked last.
+    /// The stream to the leader that was most recently asked for a read index.
     client: Option<ReadIndexClient>,
 }

@@ -2,8 +2,8 @@
 //! without the leader appending it twice.
 //!
 //! Each process numbers its batches, and the leader records the numbers that it receives in its
-//! term. Each RPC also carries the lowest number that its sender is still waiting for; the leader
-//! discards the lower numbers, and accepts none of them from then on. The response for a number
+//! term. Each RPC also carries the lowest number whose response the sender still awaits; the leader
+//! forgets the lower numbers, and accepts none of them from then on. The response for a number
 //! never changes, so a refusal also applies to a duplicate that is still in flight. Nothing is
 //! stored on disk: a batch is bound to a term, and a term ends when its leader's process exits.
 

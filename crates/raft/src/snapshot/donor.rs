@@ -34,8 +34,8 @@ pub(super) async fn ask(
     vote: &Vote,
     from: u64,
 ) -> Option<Vote> {
-    // No donor is used in a mixed cluster, where the members differ in the information that they
-    // hold about etcd's files.
+    // The leader sends the snapshot itself while any member may run etcd, because the members then
+    // hold different information about etcd's files.
     if peers.binaries().is_mixed()
         || reader.alarms().iter().any(|it| it.alarm() == AlarmType::Corrupt)
     {

@@ -28,7 +28,7 @@ const CHUNKS_AHEAD: usize = 4;
 const RECENT_BYTES: usize = 24 << 20;
 /// The timeout of a `Describe` RPC to the receiver.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before each query of the receiver for the position at which the transfer can resume.
+/// The pause before each attempt to ask the receiver where the transfer can resume.
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 
 /// Queries the member with a `Describe` RPC. The reply includes the newest snapshot format that the

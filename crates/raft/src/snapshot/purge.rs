@@ -23,8 +23,8 @@ const CATCH_UP_ENTRIES: u64 = 5_000;
 /// The entries that are kept for offline members may use at most the size of the volume divided by
 /// this number.
 const VOLUME_FRACTION: u64 = 16;
-/// If the free space is below `LOW_SPACE_RESERVES` times the disk reserve, a growing log is checked
-/// `LOW_SPACE_SPEEDUP` times as often.
+/// If the free space is below `LOW_SPACE_RESERVES` times the space that client writes must leave
+/// free, a growing log is checked for purging `LOW_SPACE_SPEEDUP` times as often.
 const LOW_SPACE_RESERVES: u64 = 8;
 const LOW_SPACE_SPEEDUP: u32 = 10;
 
@@ -44,15 +44,16 @@ pub(crate) struct Retention {
     pub(crate) keep_bytes_max: u64,
     /// Number of entries to keep for members that were offline.
     pub(crate) catch_up_entries: u64,
-    /// The bytes of log that are kept for a member that is receiving a snapshot, or twice the size
-    /// of the state if that is more. Beyond that limit, another snapshot is cheaper than the log.
+    /// The maximum bytes of log that are kept for a member while it receives a snapshot. If twice
+    /// the size of the state is more, that is the limit instead. Beyond the limit, another snapshot
+    /// is cheaper than the log.
     pub(crate) transfer_bytes: u64,
 }
 
 impl Retention {
     /// Returns the retention policy for `--snapshot-catchup-entries`. A value below etcd's default
-    /// is taken as a request for a short log, so no further entries are kept for a minimum size or
-    /// for slow members.
+    /// is taken as a request for a short log, so the log then has no minimum size, and no extra
+    /// entries are kept for slow members.
     pub(crate) fn keeping(catch_up_entries: u64) -> Retention {
         let usual = Retention {
             check_interval: Duration::from_secs(1),
@@ -144,8 +145,8 @@ pub(crate) async fn run(raft: Raft, reader: Reader, transfers: Transfers, retent
     }
 }
 
-/// The index up to which no other member needs the log. The entries that a slow member needs are
-/// kept only up to `keep_bytes_max`.
+/// The index up to which no other member needs the log. At most `keep_bytes_max` bytes are kept for
+/// a slow member.
 fn unneeded_up_to(raft: &Raft, transfers: &Transfers, retention: &Retention) -> u64 {
     let slowest = {
         let metrics = raft.data_metrics();

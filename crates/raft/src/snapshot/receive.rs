@@ -251,8 +251,7 @@ pub async fn install(
     let state = transfers.reader.durable_applied();
     let durable = async {
         wait_until_durable(&log, &state, applied.index).await;
-        // An earlier transfer of the same state may still be in the process of being written to
-        // etcd's files.
+        // An earlier transfer of the same state may still be writing that state to etcd's files.
         while transfers.log.has_copy() && log.index() < applied.index {
             tokio::time::sleep(DURABLE_POLL).await;
         }

@@ -46,8 +46,8 @@ impl RepairService {
         if alarms.any(|on| on.alarm() == AlarmType::Corrupt && suspects.contains(&on.member_id)) {
             return Err(Status::unavailable("it has the CORRUPT alarm"));
         }
-        // Read the applied index before the record, so that the record is at least as new as the
-        // index.
+        // Read the applied index before this member's record of the requester's data directory, so
+        // that the record is at least as new as the index.
         let applied = reader.applied();
         let record = record_of(reader, member.id, Some(directory));
         let needed: LogId = wire::decode_log_id(request.applied.as_ref());
@@ -82,8 +82,8 @@ impl Repair for RepairService {
         let open = move || Ok::<_, Fatal>((reader.etcd_marker()?, reader.transfer_to(version)?));
         let opened = in_time(blocking(is_simulated, open).map(|it| it.map_err(failed))).await?;
         let (etcd_marker, state) = opened.map_err(failed)?;
-        // Read the vote after opening the view of the state, so that no entry in the view was
-        // committed by a leader of a later term than the vote.
+        // Read the vote after opening the view of the state, so that the vote's term is at least
+        // that of any leader that committed an entry in the view.
         let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(failed)?;
         let header = SnapshotHeader { size_hint, ..header(&state, &vote, etcd_marker)? };
         let kept_log = self.transfers.keep_log_after(state.applied().index);

@@ -61,9 +61,10 @@ pub(crate) async fn send(
     Ok(theirs)
 }
 
-/// Sends the state to a member that would otherwise get a raise of the revision in the stream that begins with `first`,
-/// and that cannot apply the raise. Kelson 0.4.0 skips that command, so its revisions would differ from then on. The
-/// adapter of a member that runs etcd makes the same decision itself.
+/// Sends a snapshot instead of the log to a member that cannot apply a revision raise (the jump of
+/// the revision after a restore or recovery). This is needed if the replication stream, which
+/// begins with `first`, would contain the raise. Kelson 0.4.0 skips that command, so its revisions
+/// would differ from then on. For a member that runs etcd, the adapter makes this decision itself.
 pub(crate) async fn send_instead_of_raise(
     transfers: &Transfers,
     peers: &Peers,

@@ -49,7 +49,7 @@ pub(crate) struct Throttle {
     resumed: Instant,
     checked: Instant,
     last_fsyncs: Fsyncs,
-    /// Mean duration of an fsync before the work, in seconds.
+    /// Mean duration of an fsync before the backup began, in seconds.
     usual_fsync_seconds: f64,
 }
 

@@ -70,8 +70,9 @@ pub fn membership_entries(
     Ok(found)
 }
 
-/// Returns the commit index `known`, or a higher index if the log proves that it is committed: etcd
-/// proposes a membership change only after the previous change is committed. Blocks while it reads.
+/// Returns the commit index `known`, or a higher index if the log proves that the higher index is
+/// committed: etcd proposes a membership change only after the previous change is committed. Blocks
+/// while it reads.
 pub fn implied_commit(log: &Log, known: u64) -> Result<u64, StartError> {
     Ok(match &membership_entries(log, known + 1)?[..] {
         [.., (before, ..), (_, _, last)] if last.has_original() => before.index,
@@ -304,13 +305,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.second_log.iter().for_each(|second| second.vote(vote));
         let is_promised = self.vote.lock().is_some_and(|saved| saved.leader_id == vote.leader_id);
         *self.vote.lock() = Some(*vote);
-        // If this is a vote for another member, local reads must end before the vote can be sent.
+        // If this is a vote for another member, this member must stop serving reads without a
+        // quorum check before the vote can be sent.
         self.progress.set_vote(vote);
         let bytes = codec::encode_vote(vote);
         if is_promised {
-            // The disk already has a vote for this term and candidate. Marking that vote as won
-            // makes no new promise, so there is no need to wait for the fsync, and the log writes
-            // the vote before the leader's entries.
+            // The disk already has a vote for this term and candidate. Marking that vote as granted
+            // by a quorum makes no new promise to any member, so there is no need to wait for the
+            // fsync, and the log writes the vote before the leader's entries.
             self.log.save_vote(bytes, self.with_hook(Box::new(drop)));
             return Ok(());
         }

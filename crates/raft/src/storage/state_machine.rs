@@ -151,16 +151,17 @@ impl Step {
         })
     }
 
-    /// Whether the entry changes the membership or what the members run. A member that has lost
-    /// such an entry from its state may be unable to elect the leader that would commit it again.
+    /// Whether the entry changes the membership or the information on which server (etcd or Kelson)
+    /// a member runs. If a member loses such an entry from its state, it may be unable to elect a
+    /// leader to commit the entry again.
     fn concerns_cluster(&self) -> bool {
         let Step::Commands(commands, _) = self else { return true };
         let mut ops = commands.iter().map(|command| &command.op);
         ops.any(|op| matches!(op, Some(Op::MemberPublish(_) | Op::ClusterVersionSet(_))))
     }
 
-    /// Whether the entry only repeats cluster information that the state already has, as the entry
-    /// that a restarted member publishes does.
+    /// Whether the entry adds no cluster information to the state. An example is the entry in which
+    /// a restarted member publishes its unchanged attributes.
     fn only_repeats(&self, reader: &Reader) -> bool {
         let Step::Commands(commands, _) = self else { return false };
         commands.iter().all(|command| match &command.op {

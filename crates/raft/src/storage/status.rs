@@ -129,7 +129,7 @@ impl Status {
     }
 }
 
-/// The time at which this member, as leader, sent the last message that a quorum has acknowledged.
+/// The send time of the newest message from this leader that a quorum has acknowledged.
 pub(crate) fn quorum_acknowledged(raft: &Raft, progress: &Progress) -> Option<Instant> {
     let now = Instant::now();
     // The only voter is a quorum by itself.
@@ -173,8 +173,9 @@ impl LeaderLiveness {
             silence: silence.unwrap_or_default(),
             has_quorum: since_quorum_acked.is_some_and(|since| since < quorum_timeout)
                 && progress.status_checked.lock().elapsed() < STANDSTILL.max(election_timeout),
-            // A member with an exhausted disk reports no leader. Watches that require a leader then
-            // end, and their clients switch to another member.
+            // A member reports no leader once its disk has stalled for so long that it refuses
+            // requests. Watches that require a leader then end, and their clients switch to another
+            // member.
             has_leader_contact: since_contact.is_some_and(is_recent)
                 && !progress.disk.is_exhausted(),
         }

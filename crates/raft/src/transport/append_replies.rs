@@ -39,9 +39,9 @@ pub(super) fn unreachable_error(status: &Status) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(status))
 }
 
-/// Records the committed part of the log that the member has acknowledged up to `matched`. Does
-/// nothing once the term of `vote` has ended, because the commit index may then refer to other
-/// entries, which replace the acknowledged ones.
+/// Records how much of the committed log the member has acknowledged, given that it has
+/// acknowledged the entries up to `matched`. Does nothing once the term of `vote` has ended,
+/// because the commit index may then refer to other entries, which replace the acknowledged ones.
 pub(super) fn note_acknowledged(link: &Link, progress: &Progress, vote: &Vote, matched: u64) {
     let committed = progress.committed();
     if progress.leading_term() == vote.leader_id.term {
@@ -59,8 +59,8 @@ pub(super) fn check_result(
     let mut result = wire::decode_append_reply(reply)?;
     if let Err(AppendError::Conflict { log_id, hint }) = &mut result {
         link.check_conflict(vote, log_id.index + 1)?;
-        // Drop the conflict hint if the member has acknowledged entries before, because the hint
-        // could also retract an acknowledgment.
+        // Drop the conflict hint if the member has already acknowledged entries to this leader,
+        // because the hint could also retract an acknowledgment.
         hint.take_if(|_| link.acknowledged_at_least(vote, 0).is_some());
     }
     Ok(result)
@@ -77,7 +77,7 @@ pub(super) struct AppendReplies {
     pub(super) data_dir: NamedDataDir,
     /// The number of requests that were sent and not answered yet.
     pub(super) unanswered: Arc<AtomicU64>,
-    /// The size of the largest request since the last time that no request was unanswered.
+    /// The size in bytes of the largest request sent since all requests were last answered.
     pub(super) largest_bytes: Arc<AtomicU64>,
     pub(super) progress: Arc<Progress>,
     pub(super) link: Arc<Link>,
@@ -85,8 +85,8 @@ pub(super) struct AppendReplies {
     pub(super) vote: Option<Vote>,
     pub(super) rule: Arc<dyn QuorumRule>,
     pub(super) target: u64,
-    /// If set, a majority of these voters must have an entry of this term before an acknowledgment
-    /// of such an entry is passed to openraft.
+    /// The voters from before an unapplied membership change. If set, an acknowledgment of an entry
+    /// of this term reaches openraft only once a majority of these voters has such an entry.
     pub(super) former_voters: Option<FormerVoters>,
     pub(super) reply_timeout: Duration,
     pub(super) lag: BoxFuture<'static, Status>,
@@ -172,7 +172,7 @@ impl AppendReplies {
         if let (Ok(Ok(Some(matched))), Some(former)) = (&result, &self.former_voters) {
             let matched = storage_log_id(matched);
             // Only an entry of the leader's own term can advance the commit index, so only such an
-            // entry has to wait for the former voters.
+            // entry has to wait for the voters from before a membership change.
             if matched.term == vote.leader_id.term {
                 let waiting = self.rule.wait_for_entries(
                     former,

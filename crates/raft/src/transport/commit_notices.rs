@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures::{FutureExt, Stream, StreamExt};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// The maximum delay of a commit notice. A notice is delayed only if the last entry followed the
-/// previous notice within this time.
+/// The maximum delay of a commit notice (a request that carries only a new commit index). A notice
+/// is delayed only if the most recent entry followed the previous notice within this time.
 const DELAY_MAX: Duration = Duration::from_millis(2);
 
 /// Passes on `requests`, but delays commit notices, and drops a delayed notice when a later request

@@ -31,7 +31,8 @@ enum State {
 }
 
 struct HeartbeatStream {
-    /// The claims that were sent in the metadata when the stream was opened.
+    /// The variable part of this member's credentials, as sent in the metadata when the stream was
+    /// opened.
     claims: Claims,
     data_dir: NamedDataDir,
     requests: mpsc::UnboundedSender<HeartbeatRequest>,

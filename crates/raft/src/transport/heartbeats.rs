@@ -19,9 +19,9 @@ use crate::core::progress::Progress;
 use crate::core::types::{RaftLogId, TypeConfig, storage_log_id};
 use crate::storage::state_machine::Raft;
 
-/// A leader without a quorum stops sending heartbeats for this many election timeouts, so that the
-/// members that it still reaches can elect another leader. It then sends heartbeats for the same
-/// time, and keeps alternating.
+/// A leader without a quorum stops sending heartbeats for this many election timeouts. The pause
+/// lets its remaining followers elect another leader. It then sends heartbeats for the same time,
+/// and keeps alternating.
 const SILENT_ELECTION_TIMEOUTS: u32 = 2;
 
 /// For up to this many election timeouts, a member answers heartbeats itself while openraft waits
@@ -117,7 +117,8 @@ impl Heartbeats {
     }
 }
 
-/// Whether a leader that lost its quorum `late` ago is in a period in which it sends no heartbeats.
+/// Whether the leader is currently pausing its heartbeats. `late` is the time since it lost its
+/// quorum.
 fn is_silent(late: Duration, election_timeout: Duration) -> bool {
     let period = election_timeout * SILENT_ELECTION_TIMEOUTS;
     (late.as_nanos() / period.as_nanos()).is_multiple_of(2)

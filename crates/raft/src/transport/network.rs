@@ -416,8 +416,8 @@ impl MemberClient {
         let mut response =
             wire::decode_vote_reply(&reply).map_err(|status| unreachable_error(&status))?;
         if progress.knows_other_leader(&response.vote) {
-            // openraft would panic on a second leader in one term. The admission rule decides the
-            // conflict when that leader's own requests arrive.
+            // openraft would panic on a second leader in one term. The admission rule (see
+            // `admission`) decides the conflict when that leader's own requests arrive.
             return Err(unreachable_error(&Status::failed_precondition("a term has two leaders")));
         }
         if response.vote_granted {
@@ -425,8 +425,8 @@ impl MemberClient {
             waiting.await.map_err(|status| unreachable_error(&status))?;
         }
         match (response.vote_granted, is_pre_vote) {
-            // A leader that campaigns after a failed leadership transfer has no campaign slot, so
-            // it does not yield to other voters.
+            // A leader that campaigns after a failed leadership transfer has no place in the order
+            // in which followers campaign, so it does not yield to other voters.
             (true, true) if progress.leading_term() != 0 => {}
             (true, true) => response.vote_granted = !vote_requests.is_superseded(),
             (false, true) => vote_requests.note_refused_pre_vote(),

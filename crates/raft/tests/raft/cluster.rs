@@ -53,7 +53,8 @@ async fn a_minority_with_the_old_leader_reads_nothing_stale() {
     let beside = (old + 1) % 5;
     let majority: Vec<&Member> = (2..5).map(|distance| &members[(old + distance) % 5]).collect();
     partition.isolate(&[old, beside]);
-    // These two members are read before, during and after the election of the next leader.
+    // Linearizable reads are sent to these two members before, during and after the election of the
+    // next leader.
     let deposed = [&members[old], &members[beside]];
     let read = |member: &Member| {
         let node = member.node.clone();

@@ -29,8 +29,8 @@ async fn join(test_cluster: &TestCluster, through: &Member, name: &str) -> Membe
     joined
 }
 
-/// A restored volume or machine has a copy of the data directory from a time when this member was
-/// the only member.
+/// Simulates a restored volume or machine: the data directory is a copy from the time when this
+/// member was the only member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_sole_voter_on_an_older_copy_leads_nobody() {
     let test_cluster = TestCluster::new();
@@ -52,8 +52,8 @@ async fn a_former_sole_voter_on_an_older_copy_leads_nobody() {
     std::fs::remove_dir_all(test_cluster.data_dir("a")).expect("removes");
     std::fs::rename(test_cluster.data_dir("copy"), test_cluster.data_dir("a")).expect("renames");
     let listener = TcpListener::bind(address).await.expect("the port is free again");
-    // The wait ends early when the member learns that its data directory is an old copy. It is
-    // long, so that the member cannot become leader before that, even if the machine stalls.
+    // The wait ends early when the member learns that its data directory is an old copy. The wait
+    // is long, so that the member cannot become leader first, even if the machine stalls.
     let config = NodeConfig { sole_voter_wait: Duration::from_secs(25), ..config };
     let back = Member::start(config, listener).await;
     let mut outdated = back.node.outdated();

@@ -28,7 +28,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Opinions {
-    /// Whether this member finds its leader much slower than the other members.
+    /// Whether this member reports that its leader is much slower than the other members.
     pub complains: bool,
     /// The members that report this member as a slow leader.
     pub complainants: BTreeSet<u64>,

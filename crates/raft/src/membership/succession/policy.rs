@@ -27,9 +27,10 @@ const CHANGE_ELECTION_TIMEOUTS: u32 = 4;
 const PAUSE_FIRST: Duration = Duration::from_secs(4);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// A transfer counts as successful if its reason does not recur for this long. The time exceeds one
-/// minute, during which earlier versions do not report a second leader as slow.
+/// minute, because earlier versions of Kelson wait that long before they report another leader as
+/// slow.
 const PROBATION: Duration = Duration::from_secs(120);
-/// A member that becomes leader within this time after reporting its leader as slow is assumed to
+/// If a member becomes leader within this time after reporting its leader as slow, it is assumed to
 /// have replaced that slow leader.
 const COMPLAINT_LASTS: Duration = Duration::from_secs(5);
 
@@ -38,8 +39,9 @@ const COMPLAINT_LASTS: Duration = Duration::from_secs(5);
 pub(super) enum Reason {
     Stop,
     StalledDisk,
-    /// A membership change by an etcd remains uncommitted. An etcd leader would step down, and a
-    /// member that has seen the change committed can then lead without the former voters.
+    /// A membership change by an etcd remains uncommitted. An etcd leader would step down in this
+    /// case. Another member may have seen the change committed, and can then lead without the
+    /// former voters.
     OpenChange,
     FullDisk,
     /// The other voters cannot reach the leader. Each direction uses its own connections, so the
@@ -128,8 +130,8 @@ pub(super) struct Policy {
     election_timeout: Duration,
     tenure: Option<Tenure>,
     complained: Option<Instant>,
-    /// Set after this member has replaced a slow leader. Until this time, reports that this member
-    /// is slow too are attributed to the load of being leader, and cause no transfer.
+    /// Set after this member has replaced a slow leader. Until this time, reports of this member
+    /// being slow cause no transfer, because they are attributed to the load of being leader.
     probation_ends: Option<Instant>,
     last_moves: BTreeMap<Reason, LastMove>,
 }
@@ -161,7 +163,7 @@ struct LastMove {
 }
 
 impl Tenure {
-    /// The newest position that has at least this age.
+    /// Returns the newest recorded log position that is at least `age` old.
     fn position(&self, age: Duration, now: Instant) -> Option<Position> {
         self.positions.iter().rfind(|position| now - position.at >= age).copied()
     }

@@ -235,8 +235,8 @@ async fn a_snapshot_brings_a_new_member() {
     node.shutdown().await;
 }
 
-/// A member that has joined a cluster ignores the flags for a new cluster, even before a leader
-/// contacts it.
+/// Once a member has joined a cluster, it ignores flags that would bootstrap a new cluster, even
+/// before a leader contacts it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_joining_member_restarts_with_the_flags_of_a_new_cluster() {
     let dir = tempfile::tempdir().expect("make a directory");
@@ -302,8 +302,9 @@ async fn a_follower_can_ask_for_its_own_removal() {
     node.shutdown().await;
 }
 
-/// Each membership change writes a whole row. A row read before another change would undo that
-/// change, which could happen while a new leader had not applied its log.
+/// Each membership change writes a whole row of the members table. Writing back a row that was read
+/// before another change would undo that change. This could happen while a new leader had not
+/// applied its log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_row_takes_no_change_back() {
     let dir = tempfile::tempdir().expect("make a directory");
@@ -363,8 +364,8 @@ async fn a_farewell_is_believed_of_members_only() {
 }
 
 /// If the data directory of a member is replaced right after the cluster is created, the leader may
-/// open a stream to the member before it has applied the log entry with the id of the former
-/// directory. From that entry on, the member's answers must not count.
+/// open a stream to the member before the leader has applied the entry that records the id of the
+/// former directory. Once that entry is applied, the member's answers must not count.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_stream_ends_when_the_directory_proves_to_be_another() {
     let dir = tempfile::tempdir().expect("make a directory");
@@ -433,7 +434,8 @@ mod slow {
     }
 
     /// The log after a snapshot is kept from the time when the transfer is requested, not from when
-    /// it starts. Otherwise each transfer would be followed by another one while writes continue.
+    /// it starts. Otherwise, under continuous writes, the receiver would need another snapshot
+    /// after each transfer.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_transfer_that_waited_is_followed_by_the_log() {
         let dir = tempfile::tempdir().expect("make a directory");

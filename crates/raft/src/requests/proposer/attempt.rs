@@ -96,9 +96,10 @@ impl Attempt {
             }
             Err(unknown @ ProposeError::Unknown(_)) => {
                 drop(permit);
-                // After the read barrier, a later leader has either committed the batch or most
-                // likely never will. If the leader has not changed, it may still commit the batch,
-                // and the callers get their results from the local apply or time out.
+                // Once the read barrier has passed under a later leader, the batch is either
+                // committed or most likely never will be. If the leader has not changed, it may
+                // still commit the batch, and the callers get their results from the local apply or
+                // time out.
                 if reads.barrier().await.is_ok() && progress.voted_term() > self.term.0 {
                     self.fail(unknown);
                 }

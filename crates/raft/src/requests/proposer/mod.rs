@@ -44,8 +44,8 @@ const ENTRIES_IN_FLIGHT: usize = 4;
 /// The cost of a command in the fair queue, in addition to its size. Small commands then fill an
 /// entry at the same total cost as large ones. Unit: bytes.
 const COMMAND_COST: usize = BATCH_BYTES / BATCH_COMMANDS;
-/// The maximum number of queued commands. The `common` capacity is about four seconds of work at
-/// full speed.
+/// The maximum number of queued commands. At full speed, the member needs about four seconds to
+/// process `common` commands.
 const QUEUE: Capacity = Capacity { common: 65_536, reserve: 16_384 };
 /// Maximum total size in bytes of the commands that wait to be applied. It also limits each
 /// request.
@@ -68,7 +68,8 @@ pub(crate) struct Source {
     /// The client whose permissions are checked. With `None`, no permissions are checked.
     pub(crate) auth_info: Option<AuthInfo>,
     pub(crate) flow: Flow,
-    /// The result of `Reader::apply_cost` for the command.
+    /// The estimated time to apply the command, from `Reader::apply_cost`. The unit is the time to
+    /// replicate one byte.
     pub(crate) apply_cost: usize,
 }
 
@@ -85,7 +86,8 @@ struct QueuedCommand {
     command: Command,
     /// The size of the encoded command.
     bytes: usize,
-    /// The result of `Reader::apply_cost`, which counts toward the size of a batch.
+    /// The estimated time to apply the command, from `Reader::apply_cost`. It is expressed in
+    /// bytes, and counts toward the size of a batch.
     apply_cost: usize,
 }
 
@@ -104,7 +106,7 @@ pub struct Proposer {
     arrived: Notify,
     pub(crate) group: GroupCommit,
     bytes_in_flight: AtomicUsize,
-    /// Whether an entry was refused since the last batch was made.
+    /// Whether an entry was refused since the previous batch was built.
     was_refused: AtomicBool,
     failed: AtomicU64,
     /// The number of commands that were lost with a leader and proposed again.
@@ -149,7 +151,7 @@ impl Drop for WaiterGuard<'_> {
 pub fn first_request_id() -> u64 {
     let since_epoch = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let random = getrandom::u64().unwrap_or_else(|_| since_epoch().as_nanos() as u64);
-    // Dropping two bits saves a byte per command in the log.
+    // Dropping two bits makes the varint of each request id one byte shorter in the log.
     (random >> 2).max(1)
 }
 
@@ -276,7 +278,8 @@ impl Proposer {
         self.disk_room(reader) == 0
     }
 
-    /// The free bytes of this member's disk beyond the reserve.
+    /// The free bytes on this member's disk, not counting the reserve that client writes must leave
+    /// free.
     pub(crate) fn disk_room(&self, reader: &Reader) -> u64 {
         if !self.log.can_grow() {
             return 0;

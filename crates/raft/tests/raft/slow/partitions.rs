@@ -23,8 +23,8 @@ const SOON: Duration = Duration::from_secs(25);
 /// others may need its vote.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_member_that_reaches_a_majority_is_enough() {
-    // Each shape has a name, and a function that returns whether the link between two members stays
-    // open. Members are numbered from the old leader, which is 0.
+    // Each shape of partition has a name, and a function that returns whether the link between two
+    // members stays open. Members are numbered from the old leader, which is 0.
     type Shape = (&'static str, fn(usize, usize) -> bool);
     let shapes: [Shape; 3] = [
         ("all see one only", |a, b| a == 1 || b == 1),

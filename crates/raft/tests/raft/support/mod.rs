@@ -210,7 +210,8 @@ impl TestCluster {
 pub(crate) struct Partition {
     /// The peer URL of each member.
     urls: Mutex<Vec<String>>,
-    /// One bit for each direction between eight members. A closed link is never opened again.
+    /// One bit for each directed link among up to eight members, set if the link is closed. A
+    /// closed link is never opened again.
     closed_links: AtomicU64,
 }
 
