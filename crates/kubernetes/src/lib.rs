@@ -35,4 +35,4 @@ pub use kinds::Owner;
 pub use object::{Address, Object, Stage, Value};
 pub use resources::{DEFINITIONS, Resource, Resources, built_in_plural};
 pub use stored::encryption_key;
-pub use vital::is_vital_write;
+pub use vital::VitalWrite;

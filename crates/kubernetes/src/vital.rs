@@ -9,18 +9,34 @@ const COMPACTION_KEY: &[u8] = b"compact_rev_key";
 /// The largest value that counts as a Lease or as a compaction revision. A node's Lease has about 500 bytes.
 const SMALL_BYTES_MAX: usize = 8 << 10;
 
-/// Whether a put renews a Lease, announces a compaction, or updates an object whose deletion has begun. An encrypted
-/// object does not show its deletion.
-#[must_use]
-pub fn is_vital_write(key: &[u8], value: &Bytes) -> bool {
-    // The key of a Lease is `PREFIX/leases/NAMESPACE/NAME`.
-    let is_lease = key.rsplit(|byte| *byte == b'/').nth(2) == Some(b"leases");
-    (is_lease || key == COMPACTION_KEY) && value.len() <= SMALL_BYTES_MAX
-        || Value::of(value).is_terminating()
+/// A put that a cluster needs in order to stay alive or to free space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VitalWrite {
+    /// An update of an object whose deletion has begun. An encrypted object does not show its deletion.
+    Deletion,
+    /// A write of a Lease object.
+    LeaseRenewal,
+    /// The write with which kube-apiserver announces a compaction.
+    Compaction,
+}
+
+impl VitalWrite {
+    /// Returns the kind of a put, or `None` if the put is not vital.
+    #[must_use]
+    pub fn of(key: &[u8], value: &Bytes) -> Option<Self> {
+        // The key of a Lease is `PREFIX/leases/NAMESPACE/NAME`.
+        let is_lease = key.rsplit(|byte| *byte == b'/').nth(2) == Some(b"leases");
+        match value.len() <= SMALL_BYTES_MAX {
+            true if key == COMPACTION_KEY => Some(Self::Compaction),
+            true if is_lease => Some(Self::LeaseRenewal),
+            _ => Value::of(value).is_terminating().then_some(Self::Deletion),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::VitalWrite::{Compaction, Deletion, LeaseRenewal};
     use super::*;
 
     #[test]
@@ -29,15 +45,15 @@ mod tests {
             format!(r#"{{"apiVersion":"a.io/v1","kind":"A","metadata":{{"uid":"u"{metadata}}}}}"#)
         };
         let terminating = object(r#","deletionTimestamp":"2027-01-01T00:00:00Z""#);
-        for (key, value, is_vital) in [
-            ("/registry/leases/kube-node-lease/node", "x".repeat(500), true),
-            ("/kubernetes.io/leases/kube-system/scheduler", "x".repeat(500), true),
-            ("/registry/leases/default/large", "x".repeat(10_000), false),
-            ("/registry/configmaps/leases/name", object(""), false),
-            ("compact_rev_key", "123".to_owned(), true),
-            ("/registry/a.io/as/default/name", terminating, true),
+        for (key, value, kind) in [
+            ("/registry/leases/kube-node-lease/node", "x".repeat(500), Some(LeaseRenewal)),
+            ("/kubernetes.io/leases/kube-system/scheduler", "x".repeat(500), Some(LeaseRenewal)),
+            ("/registry/leases/default/large", "x".repeat(10_000), None),
+            ("/registry/configmaps/leases/name", object(""), None),
+            ("compact_rev_key", "123".to_owned(), Some(Compaction)),
+            ("/registry/a.io/as/default/name", terminating, Some(Deletion)),
         ] {
-            assert_eq!(is_vital_write(key.as_bytes(), &value.into()), is_vital, "{key}");
+            assert_eq!(VitalWrite::of(key.as_bytes(), &value.into()), kind, "{key}");
         }
     }
 }

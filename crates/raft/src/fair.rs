@@ -185,6 +185,16 @@ impl<T> FairQueue<T> {
         }
     }
 
+    /// Whether a connection's queued items and one more item of `cost` amount to at least half the
+    /// mean backlog of its client's connections.
+    #[must_use]
+    pub fn is_heavy(&self, flow: Flow, cost: usize) -> bool {
+        let own = self.backlog(flow).connection + cost;
+        self.clients
+            .get(&flow.client)
+            .is_none_or(|client| 2 * own * client.connections >= client.cost)
+    }
+
     /// The number of queued items.
     #[must_use]
     pub fn count(&self) -> usize {

@@ -46,10 +46,10 @@ impl Node {
         self.inner.proposer.propose(source, op).await
     }
 
-    /// Whether the connection `flow` has commands queued because its client sends more than its
-    /// fair share.
-    pub fn is_backlogged(&self, flow: Flow) -> bool {
-        self.inner.proposer.is_backlogged(flow)
+    /// Whether the connection `flow`, whose last command had `bytes` bytes, is delayed because it
+    /// sends more than its fair share.
+    pub fn is_backlogged(&self, flow: Flow, bytes: usize) -> bool {
+        self.inner.proposer.is_backlogged(flow, bytes)
     }
 
     /// Like [`Node::propose`], but only while this member leads `term`; the command is never

@@ -128,7 +128,7 @@ impl Caller {
         self.app.activity.throttle.note_request(start, end);
         if matches!(result, Err(ProposeError::NotProposed(Error::TooManyRequests))) {
             self.call.report(Limit::ReplicationRefusal);
-        } else if end - start >= DELAY_MIN && self.app.node.is_backlogged(self.flow()) {
+        } else if end - start >= DELAY_MIN && self.app.node.is_backlogged(self.flow(), written) {
             self.call.report(Limit::ReplicationDelay);
         }
         if let Some(pending) = pending {

@@ -26,7 +26,7 @@ use crate::clients::call::{Audited, Call};
 use crate::net::fast_path::{ChunkEncoder, FastPathReply};
 use crate::space::cost::{put_cost, txn_cost};
 use crate::space::quota::Quota;
-use crate::space::reserve::{is_vital_put, is_vital_txn};
+use crate::space::reserve::Puts;
 use crate::watch::read_notices::{ReadNotices, is_further_page};
 
 /// Serves keys and values.
@@ -130,7 +130,7 @@ impl KvService {
         let caller = self.admission.admit_call(info, false)?;
         caller.call.note_range(&request.key, &Bytes::new());
         let cost = put_cost(&request, &|key| self.app.reader.size_of(key));
-        let _admitted = self.quota.admit(cost, caller.flow(), || is_vital_put(&request)).await?;
+        let _admitted = self.quota.admit(cost, Puts::One(&request)).await?;
         validate::put(&request)?;
         let (mut response, revision) = caller.put(request).await?;
         caller.keep(sizes::of_keys(response.prev_kv.as_slice()), false);
@@ -167,7 +167,7 @@ impl KvService {
             caller.call.notes().audited = Audited::OnlyReads;
         }
         let cost = txn_cost(&request, &|key| self.app.reader.size_of(key));
-        let _admitted = self.quota.admit(cost, caller.flow(), || is_vital_txn(&request)).await?;
+        let _admitted = self.quota.admit(cost, Puts::Txn(&request)).await?;
         validate::txn(&request, self.app.limits.max_txn_ops)?;
         let durations = &self.app.metrics.grpc;
         let durations = if is_read_only { &durations.read_only_txn } else { &durations.txn };
@@ -189,6 +189,7 @@ impl KvService {
         } else {
             let expected = sizes::expected_of_txn(&self.app.reader, &request, false);
             let has_old_rows = sizes::reads_old_rows(&request);
+            caller.check_fits(expected, has_old_rows)?;
             caller.make_room(expected, has_old_rows).await?;
             let answer = caller.txn(request).await?;
             caller.keep(sizes::of_txn(&answer.0), has_old_rows);

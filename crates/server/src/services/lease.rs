@@ -28,6 +28,7 @@ use crate::clients::job::Job;
 use crate::lease::Lessor;
 use crate::space::cost::LEASE_COST;
 use crate::space::quota::Quota;
+use crate::space::reserve::Puts;
 
 /// Maximum number of renewals of one stream that wait for the leader at the same time.
 const OPEN_PER_STREAM: usize = 512;
@@ -157,7 +158,7 @@ impl Lease for LeaseService {
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         let (caller, mut request) = self.admission.admit(request)?;
-        let _admitted = self.quota.admit(LEASE_COST, caller.flow(), || false).await?;
+        let _admitted = self.quota.admit(LEASE_COST, Puts::None).await?;
         if request.id == kelson_api::MIRROR_LEASE {
             caller.require_admin().await?;
             let lease = format!("{:x}", request.id);

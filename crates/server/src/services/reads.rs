@@ -219,7 +219,7 @@ async fn on_thread<T: Send + 'static>(
 fn explained(error: Error) -> Status {
     match error {
         Error::RequestTooLarge => Status::resource_exhausted(
-            "etcdserver: the sorted range does not fit into --memory-limit; set a limit, or read it in key order",
+            "etcdserver: the sorted range does not fit into --memory-limit; set a low limit, or read it in key order",
         ),
         other => other.into(),
     }

@@ -139,6 +139,20 @@ fn expected_of_branches(
 }
 
 impl Caller {
+    /// Refuses a transaction whose response would take more than half of the memory limit. The
+    /// response is built in one piece while the transaction is applied, which cannot fail.
+    pub(super) fn check_fits(&self, expected: Size, has_old_rows: bool) -> Result<(), Status> {
+        let half_of_limit = self.call.connection_budget.budget.bytes.saturating_mul(4);
+        if expected.total() > half_of_limit
+            && expected.memory(&self.app.reader, &self.call, has_old_rows) > half_of_limit
+        {
+            return Err(Status::resource_exhausted(
+                "etcdserver: the response of the transaction does not fit into --memory-limit; read its ranges separately",
+            ));
+        }
+        Ok(())
+    }
+
     /// Waits until memory for the expected response to a write is reserved.
     pub(super) async fn make_room(&self, expected: Size, has_old_rows: bool) -> Result<(), Status> {
         self.wait_for_room(expected.memory(&self.app.reader, &self.call, has_old_rows)).await

@@ -55,7 +55,7 @@ pub(crate) async fn run(app: App, state: Arc<SpaceState>, probes: Arc<Probes>) {
         for refusal in refusals.drain(..) {
             let _write_may_be_cancelled = refusal.raised.send(result);
         }
-        clear_orphans(&app, &stored, allows_reserve).await;
+        clear_orphans(&app, &probes, &stored, facts).await;
         if !app.reader.has_alarm(NOSPACE_WITH_RESERVE) {
             state.reserve.reset();
         }
@@ -104,11 +104,12 @@ async fn carry_out(app: &App, causes: &mut Causes, facts: Facts) -> Result<(), P
     Ok(())
 }
 
-/// Clears the alarms that their members cannot clear: those of removed members, NOSPACE alarms from
-/// before a restore, and alarms with a reserve (which still admit vital Kubernetes writes) while
-/// some member may not support them. If the cause remains, a member raises its own alarm. An alarm
-/// that an operator has raised for another id stays, as in etcd.
-async fn clear_orphans(app: &App, stored: &[AlarmMember], allows_reserve: bool) {
+/// Clears the alarms that their members cannot clear: those of removed members, and NOSPACE alarms
+/// from before a restore. An alarm with a reserve (which still admits vital Kubernetes writes) is
+/// also cleared if its member is unreachable and the store has room, or if some member may not
+/// support it. If the cause remains, a member raises its own alarm. An alarm that an operator has
+/// raised for another id stays, as in etcd.
+async fn clear_orphans(app: &App, probes: &Probes, stored: &[AlarmMember], facts: Facts) {
     let reader = &app.reader;
     for alarm in stored.iter().filter(|alarm| alarm.member_id != app.node.ids().1) {
         let id = alarm.member_id;
@@ -117,8 +118,10 @@ async fn clear_orphans(app: &App, stored: &[AlarmMember], allows_reserve: bool) 
             && reader.restored_at().is_some()
             && reader.members().iter().all(|member| member.id != id);
         let is_former = is_from_before_restore || reader.removed_members().contains(&id);
-        if is_former && app.node.status().is_leader
-            || alarm.alarm == NOSPACE_WITH_RESERVE && !allows_reserve
+        let has_reserve = alarm.alarm == NOSPACE_WITH_RESERVE;
+        let is_abandoned = has_reserve && facts.has_room && probes.active_since(id).is_none();
+        if (is_former || is_abandoned) && app.node.status().is_leader
+            || has_reserve && !facts.allows_reserve
         {
             let _next_round_retries = propose(app, AlarmAction::Deactivate, *alarm).await;
         }

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use kelson_api::Error;
-use kelson_raft::fair::Flow;
 use kelson_storage::NOSPACE_WITH_RESERVE;
 use parking_lot::Mutex;
 
 use super::cost::{Cost, KEY_OVERHEAD};
+use super::reserve::Puts;
 use super::state::{Lack, SpaceState, has_alarm};
 use crate::app::App;
 
@@ -69,18 +69,12 @@ impl Quota {
         }
     }
 
-    /// Admits a write of this cost from the connection `flow`. `is_vital` is called only if the
-    /// store is full, and returns whether Kubernetes needs the write to stay alive, in which case
-    /// it may use the reserve beyond the quota.
+    /// Admits a write of this cost. If the store is full, its `puts` decide whether the write may use
+    /// the reserve beyond the quota.
     ///
     /// # Errors
     /// `NoSpace` if the write does not fit, or the reason why the alarm could not be raised.
-    pub(crate) async fn admit(
-        &self,
-        cost: Cost,
-        flow: Flow,
-        is_vital: impl Fn() -> bool + Send + Sync,
-    ) -> Result<Admitted<'_>, Error> {
+    pub(crate) async fn admit(&self, cost: Cost, puts: Puts<'_>) -> Result<Admitted<'_>, Error> {
         let (admitted, pending) = self.count(cost);
         let reader = &self.app.reader;
         if cost.bytes == 0
@@ -92,7 +86,7 @@ impl Quota {
         }
         drop(admitted);
         // The future is boxed, because each write would otherwise copy its large state.
-        Box::pin(self.admit_measured(cost, flow, &is_vital)).await
+        Box::pin(self.admit_measured(cost, puts)).await
     }
 
     /// Counts a write as pending. Also returns the total cost of the pending writes, including this
@@ -110,12 +104,7 @@ impl Quota {
         *left >= 0 && now < *until
     }
 
-    async fn admit_measured(
-        &self,
-        cost: Cost,
-        flow: Flow,
-        is_vital: &(dyn Fn() -> bool + Send + Sync),
-    ) -> Result<Admitted<'_>, Error> {
+    async fn admit_measured(&self, cost: Cost, puts: Puts<'_>) -> Result<Admitted<'_>, Error> {
         let app = &self.app;
         let deadline = Instant::now() + WAIT_MAX;
         let mut uses_reserve = false;
@@ -128,8 +117,8 @@ impl Quota {
             }
             let has_reserve = app.reader.has_alarm(NOSPACE_WITH_RESERVE);
             if (is_full || has_reserve) && !uses_reserve {
-                uses_reserve =
-                    has_reserve && is_vital() && self.state.reserve.spend(app, flow, cost);
+                let growth = self.pending_bytes.load(Ordering::Relaxed) + cost.bytes;
+                uses_reserve = has_reserve && self.state.reserve.admits(app, puts, growth);
                 if !uses_reserve {
                     return Err(Error::NoSpace);
                 }

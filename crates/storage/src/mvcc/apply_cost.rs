@@ -4,10 +4,11 @@
 
 use bytes::Bytes;
 use kelson_api::command::command::Op;
-use kelson_api::etcdserverpb::TxnRequest;
+use kelson_api::etcdserverpb::compare::CompareTarget;
 use kelson_api::etcdserverpb::request_op::Request;
+use kelson_api::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 
-use super::range::is_key_order;
+use super::range::{has_filters, is_key_order};
 use super::reader::Reader;
 use super::span::KeySpan;
 
@@ -15,15 +16,18 @@ use super::span::KeySpan;
 /// replicate one byte of a value.
 const READ_COST: usize = 16;
 const DELETION_COST: usize = 256;
+/// Reading this many bytes of stored values takes about as long as replicating one byte.
+const READ_BYTES_PER_COST: usize = 4;
 
 impl Reader {
-    /// Estimates the time to apply the range reads and range deletions of a command. The unit is
+    /// Estimates the time for the stored data that a command reads, copies or deletes. The unit is
     /// the time to replicate one byte of a value. Does not read the disk.
     pub fn apply_cost(&self, op: &Op) -> usize {
         match op {
             Op::DeleteRange(request) => {
                 self.keys_in_range(&request.key, &request.range_end) * DELETION_COST
             }
+            Op::Put(request) => self.put_cost(request),
             Op::Txn(request) => self.txn_cost(request),
             Op::LeaseRevoke(request) => self.lease_keys_memory(request.id),
             _ => 0,
@@ -31,22 +35,36 @@ impl Reader {
     }
 
     fn txn_cost(&self, txn: &TxnRequest) -> usize {
-        let compares = txn.compare.iter().map(|it| self.keys_in_range(&it.key, &it.range_end));
+        let compares = txn.compare.iter().filter(|it| !it.range_end.is_empty()).map(|compare| {
+            let (key, range_end) = (compare.key.clone(), compare.range_end.clone());
+            let keys_only = compare.target != CompareTarget::Value as i32;
+            self.read_cost(&RangeRequest { key, range_end, keys_only, ..RangeRequest::default() })
+        });
         let requests = txn.success.iter().chain(&txn.failure).flat_map(|op| &op.request);
         let costs = requests.map(|request| match request {
-            Request::RequestRange(range) => {
-                let limit = usize::try_from(range.limit).ok();
-                let limit = limit.filter(|limit| *limit > 0 && is_key_order(range));
-                let keys = self.keys_in_range(&range.key, &range.range_end);
-                keys.min(limit.unwrap_or(keys)) * READ_COST
-            }
+            Request::RequestRange(range) => self.read_cost(range),
             Request::RequestDeleteRange(deletion) => {
                 self.keys_in_range(&deletion.key, &deletion.range_end) * DELETION_COST
             }
             Request::RequestTxn(nested) => self.txn_cost(nested),
-            Request::RequestPut(_) => 0,
+            Request::RequestPut(put) => self.put_cost(put),
         });
-        compares.sum::<usize>() * READ_COST + costs.sum::<usize>()
+        compares.chain(costs).sum()
+    }
+
+    fn put_cost(&self, put: &PutRequest) -> usize {
+        if put.ignore_value { self.size_of(&put.key) } else { 0 }
+    }
+
+    /// Returns 0 for a single key, so that the usual commands do not lock the index.
+    fn read_cost(&self, range: &RangeRequest) -> usize {
+        if range.range_end.is_empty() {
+            return 0;
+        }
+        // With a sort or a filter, the limit does not reduce the number of keys that are read.
+        let limit = if is_key_order(range) && !has_filters(range) { range.limit } else { 0 };
+        let (keys, bytes) = self.estimate(&RangeRequest { limit, ..range.clone() });
+        keys as usize * READ_COST + bytes as usize / READ_BYTES_PER_COST
     }
 
     /// Returns 0 for a single key, so that the usual commands do not lock the index.

@@ -45,6 +45,8 @@ struct Block {
     /// The 16-bit hash of each entry's key, in the order of `entries`.
     tags: Vec<u16>,
     live: u32,
+    /// The total size of the live entries, with their values. Unit: bytes.
+    live_bytes: u64,
     /// An upper bound of the revisions of the entries in this block.
     newest: i64,
 }
@@ -109,6 +111,7 @@ impl Blocks {
         let old = &mut block.entries[position.at];
         let is_live = entry.is_live();
         let was_live = old.is_live();
+        block.live_bytes = block.live_bytes + live_bytes([&entry]) - live_bytes([&*old]);
         *old = entry;
         block.live = block.live + u32::from(is_live) - u32::from(was_live);
         self.live = self.live + u64::from(is_live) - u64::from(was_live);
@@ -177,6 +180,7 @@ impl Blocks {
         let entry = block.entries.remove(position.at);
         block.tags.remove(position.at);
         block.live -= u32::from(entry.is_live());
+        block.live_bytes -= live_bytes([&entry]);
         self.live -= u64::from(entry.is_live());
         match block.entries.len() {
             0 => drop(self.remove_block(position.block)),
@@ -199,6 +203,7 @@ impl Blocks {
         left.entries.extend(right.entries);
         left.tags.extend(right.tags);
         left.live += right.live;
+        left.live_bytes += right.live_bytes;
         left.newest = left.newest.max(right.newest);
         left.shrink();
     }
@@ -244,6 +249,18 @@ impl Blocks {
     /// Number of live entries within bounds.
     pub(super) fn count(&self, bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> u64 {
         self.runs(bounds).map(|(block, run)| u64::from(block.live_in(run))).sum()
+    }
+
+    /// Returns the number of live entries and their total size in bytes, for each block that
+    /// overlaps the bounds.
+    pub(super) fn sizes(
+        &self,
+        bounds: (Bound<&[u8]>, Bound<&[u8]>),
+    ) -> impl Iterator<Item = (u64, u64)> {
+        self.runs(bounds).map(|(block, run)| {
+            let is_whole = run.len() == block.entries.len();
+            (block.live_in(run).into(), if is_whole { block.live_bytes } else { live_bytes(run) })
+        })
     }
 
     /// Counts the entries within the bounds, including tombstones, that precede live entry number
@@ -318,6 +335,7 @@ impl Block {
             self.reserve(GROWTH);
         }
         self.live += u32::from(entry.is_live());
+        self.live_bytes += live_bytes([&entry]);
         self.newest = self.newest.max(entry.main());
         self.tags.insert(at, tag(key));
         self.entries.insert(at, entry);
@@ -335,7 +353,9 @@ impl Block {
         upper.entries.extend(self.entries.drain(at..));
         upper.tags.extend(self.tags.drain(at..));
         upper.live = live(&upper.entries);
+        upper.live_bytes = live_bytes(&upper.entries);
         self.live -= upper.live;
+        self.live_bytes -= upper.live_bytes;
         self.shrink();
         upper
     }
@@ -365,6 +385,10 @@ fn tag(key: &[u8]) -> u16 {
 
 fn live(entries: &[IndexEntry]) -> u32 {
     entries.iter().map(|entry| u32::from(entry.is_live())).sum()
+}
+
+fn live_bytes<'a>(entries: impl IntoIterator<Item = &'a IndexEntry>) -> u64 {
+    entries.into_iter().filter(|entry| entry.is_live()).map(|entry| u64::from(entry.size())).sum()
 }
 
 #[cfg(test)]
@@ -408,6 +432,7 @@ mod tests {
             assert!(block.tags.iter().copied().eq(block.entries.iter().map(|e| tag(e.key()))));
             assert!(block.entries.capacity() <= block.entries.len() + 3 * GROWTH);
             assert_eq!(block.live, live(&block.entries));
+            assert_eq!(block.live_bytes, live_bytes(&block.entries));
             total += u64::from(block.live);
             for entry in &block.entries {
                 assert!(entry.key() > last, "keys ascend");

@@ -252,6 +252,19 @@ impl Index {
         span.bounds(None).map_or(0, |bounds| self.entries.count(bounds))
     }
 
+    /// Divides a span into consecutive parts, and returns the number of live keys and their total
+    /// size in bytes for each part. Does not visit all keys.
+    pub(super) fn sizes(&self, span: &KeySpan) -> impl Iterator<Item = (u64, u64)> {
+        span.bounds(None).into_iter().flat_map(|bounds| self.entries.sizes(bounds))
+    }
+
+    /// Estimates the size of all retained revisions of a key from the size of its newest revision.
+    /// Returns `None` if the key does not exist. Unit: bytes.
+    pub(crate) fn history_size(&self, key: &[u8]) -> Option<usize> {
+        let entry = self.get(key).filter(|entry| entry.is_live())?;
+        Some((self.histories[entry.slot()].len() + 1) * cost(entry.size()) as usize)
+    }
+
     /// Counts the keys, including deleted keys, that a walk over the span visits before it finds
     /// more than `live` live keys. Stops counting at `most`.
     pub(crate) fn count_before(&self, span: &KeySpan, live: usize, most: usize) -> usize {

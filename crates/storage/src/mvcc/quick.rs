@@ -10,7 +10,6 @@ use super::entry::IndexEntry;
 use super::range;
 use super::reader::Reader;
 use super::span::KeySpan;
-use super::walk::STEP;
 use crate::base::types::RecentRevisions;
 
 /// Maximum number of keys, including deleted keys, that a read on an async thread may visit.
@@ -47,21 +46,27 @@ impl Reader {
             && compares.chain(ranges).try_fold(QUICK_KEYS, usize::checked_sub).is_some()
     }
 
-    /// Estimates how many keys a range request holds in memory, and their total size in bytes. The
-    /// size is extrapolated from the first keys of the range.
+    /// Estimates how many keys a range request holds in memory, and their total size in bytes.
     pub fn estimate(&self, request: &RangeRequest) -> (u64, u64) {
         if request.count_only {
             return (0, 0);
         }
-        let index = self.state.index.read();
         let limit = u64::try_from(request.limit).ok().filter(|limit| *limit > 0);
+        let limit = limit.unwrap_or(u64::MAX);
+        let stops_at_limit = range::is_key_order(request) && !range::has_filters(request);
         let span = KeySpan::new(&request.key, &request.range_end);
-        let keys = index.count(&span).min(limit.unwrap_or(u64::MAX));
-        let bounds = span.bounds(None).filter(|_| range::needs_values(request));
-        let first = bounds.into_iter().flat_map(|bounds| index.range(bounds).take(STEP));
-        let sizes = first.filter(|entry| entry.is_live()).map(|entry| u64::from(entry.size()));
-        let (seen, bytes) = sizes.fold((0, 0), |(seen, bytes), size| (seen + 1, bytes + size));
-        (keys, keys * (bytes / u64::max(seen, 1)))
+        let (mut keys, mut bytes, mut largest_mean) = (0, 0, 0);
+        for (part_keys, part_bytes) in self.state.index.read().sizes(&span) {
+            keys += part_keys;
+            bytes += part_bytes;
+            largest_mean = largest_mean.max(part_bytes / part_keys.max(1));
+            if stops_at_limit && keys >= limit {
+                break;
+            }
+        }
+        // A sort holds half as many rows again before it drops those beyond the limit.
+        let keys = keys.min(if stops_at_limit { limit } else { limit.saturating_add(limit / 2) });
+        (keys, if range::needs_values(request) { bytes.min(keys * largest_mean) } else { 0 })
     }
 
     /// Returns the number of keys that a range request visits, including deleted keys, or

@@ -4,6 +4,7 @@
 
 use std::cmp::Ordering;
 
+use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kelson_api::etcdserverpb::{RangeRequest, RangeResponse};
@@ -119,6 +120,8 @@ fn collect(
     let mut walk = KeyWalk::new(span, revision).with_values(needs_values(request));
     let mut found = Vec::with_capacity(STEP.min(wanted));
     let mut key_count = 0;
+    // The memory of the rows that are held for a sort.
+    let mut held = 0;
     while !walk.is_done() {
         if kvs.len() >= wanted {
             return Ok(Some(Collected { kvs, key_count: None }));
@@ -134,16 +137,18 @@ fn collect(
         }
         let before = kvs.len();
         resolve(state, request, revision, found.drain(..), &mut kvs)?;
-        if !take(room, memory(&kvs[before..])) {
-            return Ok(None);
-        }
+        held += memory(&kvs[before..]);
         // Sorting only after the rows have grown by half keeps the total time at O(n log kept).
-        if kvs.len() > kept.saturating_add(kept / 2) {
+        if kvs.len() > kept.saturating_add(kept / 2) || held > *room && kvs.len() > kept {
             sort(request, &mut kvs);
-            *room += memory(&kvs[kept..]);
+            held -= memory(&kvs[kept..]);
             kvs.truncate(kept);
         }
+        if held > *room {
+            return Ok(None);
+        }
     }
+    *room -= held;
     Ok(Some(Collected { kvs, key_count: Some(key_count) }))
 }
 
@@ -193,8 +198,10 @@ pub(crate) fn needs_values(request: &RangeRequest) -> bool {
 /// Clears the value for a request with `keys_only`. The lease stays, as in etcd 3.4 to 3.6:
 /// programs use the lease to recognize held locks.
 pub(crate) fn clear_unrequested(request: &RangeRequest, kv: &mut KeyValue) {
-    if request.keys_only {
-        kv.value.clear();
+    if request.keys_only && !kv.value.is_empty() {
+        // The key is copied, because it may share its buffer with the value.
+        kv.key = Bytes::copy_from_slice(&kv.key);
+        kv.value = Bytes::new();
     }
 }
 

@@ -20,8 +20,13 @@ pub(crate) const QUOTA: &str = "--quota-backend-bytes=8000000";
 pub(crate) const NODE_LEASE: &str = "/registry/leases/kube-node-lease/node";
 const TERMINATING: &str = r#"{"apiVersion":"a.io/v1","kind":"A","metadata":{"uid":"u","deletionTimestamp":"2027-01-01T00:00:00Z"}}"#;
 
-/// Overwrites one key until the store refuses that.
+const OBJECT: &str = "/registry/a.io/as/default/a";
+
+/// Creates [`NODE_LEASE`] and [`OBJECT`], and then overwrites one key until the store refuses that.
 pub(crate) async fn fill_quota(channel: &Channel) {
+    for key in [NODE_LEASE, OBJECT] {
+        calls::put(channel, request::put(key, "created")).await;
+    }
     for round in 0.. {
         let put = request::put("/registry/configmaps/default/big", random_value(round, 200_000));
         if let Err(error) = calls::try_put(channel, put).await {
@@ -92,7 +97,7 @@ async fn a_full_store_keeps_kubernetes_alive_and_recovers_after_a_compaction() {
         assert_contains(alarms(&cluster, member), "alarm:NOSPACE");
         let channel = cluster.channel(member);
         assert!(is_accepted(&channel, NODE_LEASE, "renewed").await);
-        assert!(is_accepted(&channel, "/registry/a.io/as/default/a", TERMINATING).await);
+        assert!(is_accepted(&channel, OBJECT, TERMINATING).await);
         assert!(!is_accepted(&channel, "/registry/events/default/a", "event").await);
         assert_contains(
             kelson_at(&cluster.endpoint(member), "lock a true").failure(1),
@@ -113,17 +118,43 @@ async fn a_full_store_keeps_kubernetes_alive_and_recovers_after_a_compaction() {
 }
 
 #[tokio::test]
+async fn the_alarm_of_a_dead_member_ends_when_there_is_room() {
+    let mut cluster = start::cluster(3, &[CALM, QUOTA]);
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    fill_quota(&cluster.channel(follower)).await;
+    cluster.kill(follower);
+    let channel = cluster.channel(leader);
+    let revision = calls::put(&channel, request::put("compact_rev_key", "1")).await;
+    kelson_at(&cluster.endpoint(leader), &format!("compaction {revision}")).ok();
+    eventually("the alarm ends", || alarms(&cluster, leader).is_empty());
+    assert!(is_accepted(&channel, "/registry/events/default/a", "event").await);
+}
+
+#[tokio::test]
 async fn the_reserve_is_bounded_and_no_alarm_of_a_client_has_one() {
     let cluster = start::cluster(1, &[QUOTA]);
     let [looping, modest] = [(); 2].map(|()| cluster.channel(0));
     fill_quota(&looping).await;
+    assert!(!is_accepted(&modest, "/registry/leases/default/new", "created").await);
+    // A write that stores nothing uses nothing of the reserve.
     let large = TERMINATING.replace("\"u\"", &format!("\"{}\"", "u".repeat(1 << 20)));
+    let never = pb::TxnRequest {
+        failure: vec![request::put_op(OBJECT, &large)],
+        ..pb::TxnRequest::default()
+    };
+    for _ in 0..40 {
+        KvClient::new(looping.clone()).txn(never.clone()).await.expect("a transaction");
+    }
     let mut accepted = 0;
-    while is_accepted(&looping, "/registry/a.io/as/default/a", &large).await {
+    while is_accepted(&looping, OBJECT, &large).await {
         accepted += 1;
         assert!(accepted <= 16, "the reserve has no bound");
     }
     assert!(accepted > 0 && is_accepted(&modest, NODE_LEASE, "renewed").await);
+    // kube-apiserver writes all Leases through one connection.
+    assert!(is_accepted(&looping, NODE_LEASE, "renewed").await);
+    assert!(is_accepted(&looping, "compact_rev_key", "1").await);
     assert_contains(kelson_at(&cluster.endpoint(0), "alarm disarm").ok(), "alarm:NOSPACE");
     assert_eq!(alarms(&cluster, 0), "");
 
@@ -158,5 +189,17 @@ async fn a_sorted_read_holds_only_its_limit_or_is_refused() {
     let by_value = calls::range(&channel, sorted(SortTarget::Value, 1)).await;
     assert!(highest.is_some_and(|highest| by_value.kvs[0].value == highest));
     let refusal = calls::try_range(&channel, sorted(SortTarget::Mod, 0)).await.expect_err("60 MB");
+    assert_contains(refusal.message(), "does not fit into --memory-limit");
+    assert_eq!(calls::range(&channel, sorted(SortTarget::Value, 300)).await.kvs.len(), 300);
+
+    // The small keys at the start of the range must not hide the size of the response.
+    for number in 0..1100 {
+        calls::put(&channel, request::put(format!("a{number:04}"), "x")).await;
+    }
+    let read = pb::RequestOp {
+        request: Some(pb::request_op::Request::RequestRange(request::range("a", "l"))),
+    };
+    let txn = request::txn([request::put_op("x", "y"), read.clone(), read.clone(), read]);
+    let refusal = KvClient::new(channel).txn(txn).await.expect_err("180 MB");
     assert_contains(refusal.message(), "does not fit into --memory-limit");
 }

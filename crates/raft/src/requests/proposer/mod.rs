@@ -248,11 +248,12 @@ impl Proposer {
         (self.waiters.len() as u64, self.failed.load(Ordering::Relaxed))
     }
 
-    /// Whether a connection has queued commands, and its client has queued more than one round of
-    /// replication can carry.
-    pub(crate) fn is_backlogged(&self, flow: Flow) -> bool {
-        let backlog = self.queue.lock().commands.backlog(flow);
-        backlog.connection > 0 && backlog.client > ENTRIES_IN_FLIGHT * BATCH_BYTES
+    /// Whether a client has queued more than one round of replication can carry, and the connection
+    /// `flow`, whose last command had `bytes` bytes, is among those that cause this backlog.
+    pub(crate) fn is_backlogged(&self, flow: Flow, bytes: usize) -> bool {
+        let commands = &self.queue.lock().commands;
+        commands.backlog(flow).client > ENTRIES_IN_FLIGHT * BATCH_BYTES
+            && commands.is_heavy(flow, COMMAND_COST + bytes)
     }
 
     async fn propose_uncounted(&self, source: Source, op: Op) -> ProposalResult {

@@ -75,6 +75,12 @@ impl Reader {
         self.state.index.read().get(key).map_or(0, |entry| entry.size() as usize)
     }
 
+    /// Estimates the size of all revisions of a key that are not compacted. Returns `None` if the
+    /// key does not exist. Does not read the disk. Unit: bytes.
+    pub fn history_size(&self, key: &[u8]) -> Option<usize> {
+        self.state.index.read().history_size(key)
+    }
+
     /// Number of keys that exist at the store revision.
     pub fn key_count(&self) -> u64 {
         self.state.index.read().live()
