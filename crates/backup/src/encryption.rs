@@ -11,7 +11,7 @@ use std::sync::{Arc, LazyLock};
 
 use age::stream::StreamWriter;
 use age::{DecryptError, Decryptor, Encryptor, pq, x25519};
-use sha2::{Digest, Sha256};
+use aws_lc_rs::digest::{SHA256, digest};
 
 use super::error::OtherKey;
 
@@ -50,7 +50,7 @@ impl std::fmt::Debug for Key {
 impl Key {
     fn public(key: impl age::Recipient + ToString + Send + Sync + 'static) -> Self {
         let text = key.to_string();
-        let print = hex::encode(&Sha256::digest(&text)[..8]);
+        let print = hex::encode(&digest(&SHA256, text.as_ref()).as_ref()[..8]);
         let is_post_quantum = text.starts_with("age1pq1");
         Self { public: Arc::new(key), secret: None, print, is_post_quantum }
     }

@@ -3,9 +3,9 @@
 
 use std::io::Write;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use kelson_etcd_files::SnapshotFile;
 use kelson_storage::{Position, Reader};
-use sha2::{Digest, Sha256};
 
 use super::encryption::Keys;
 use super::error::BackupError;
@@ -48,7 +48,7 @@ pub(super) fn save(
     let failed = BackupError::io("write a backup to", repository.backend().path());
     let mut out = zstd::Encoder::new(Hashed::new(new), LEVEL).map_err(&failed)?;
     out.include_checksum(true).map_err(&failed)?;
-    let mut digest = Sha256::new();
+    let mut digest = Context::new(&SHA256);
     for chunk in snapshot.chunks {
         let chunk = chunk.map_err(BackupError::State)?;
         digest.update(&chunk);
@@ -56,9 +56,9 @@ pub(super) fn save(
         record.snapshot_size += chunk.len() as u64;
         after(chunk.len() as u64).map_err(&failed)?;
     }
-    let digest = digest.finalize();
-    record.snapshot_size += digest.len() as u64;
-    let written = out.write_all(&digest).and_then(|()| out.finish());
+    let digest = digest.finish();
+    record.snapshot_size += digest.as_ref().len() as u64;
+    let written = out.write_all(digest.as_ref()).and_then(|()| out.finish());
     let written = written.map_err(&failed)?;
     record.size = written.bytes;
     record.sha256 = written.sha256();

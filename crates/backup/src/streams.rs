@@ -6,8 +6,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use aws_lc_rs::digest::{Context, Digest, SHA256};
 use rustix::fs::{Advice, fadvise};
-use sha2::{Digest, Sha256};
 
 /// Called with the number of bytes after each step of a long work, so that the caller can pause or,
 /// with an error, stop.
@@ -17,16 +17,25 @@ pub type AfterBytes<'a> = &'a mut dyn FnMut(u64) -> io::Result<()>;
 /// the same disk.
 const SYNC_BYTES: u64 = 4 << 20;
 
+/// Returns the SHA-256 of the concatenation of `parts`.
+pub(super) fn sha256<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> Digest {
+    let mut context = Context::new(&SHA256);
+    for part in parts {
+        context.update(part);
+    }
+    context.finish()
+}
+
 /// Computes size and SHA-256 of what passes.
 pub(super) struct Hashed<T> {
     inner: T,
-    sha256: Sha256,
+    sha256: Context,
     pub(super) bytes: u64,
 }
 
 impl<T> Hashed<T> {
     pub(super) fn new(inner: T) -> Self {
-        Self { inner, sha256: Sha256::new(), bytes: 0 }
+        Self { inner, sha256: Context::new(&SHA256), bytes: 0 }
     }
 
     fn add(&mut self, passed: &[u8]) {
@@ -40,7 +49,7 @@ impl<T> Hashed<T> {
 
     /// The SHA-256 so far, in hexadecimal digits.
     pub(super) fn sha256(&self) -> String {
-        hex::encode(self.sha256.clone().finalize())
+        hex::encode(self.sha256.clone().finish())
     }
 }
 

@@ -5,9 +5,9 @@ use std::fs;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use kelson_etcd_files::Database;
 use kelson_storage::HashKv;
-use sha2::{Digest, Sha256};
 
 use super::AfterBytes;
 use super::error::BackupError;
@@ -60,7 +60,7 @@ fn decompress_into(
     let mut decoder = zstd::Decoder::new(&mut input).map_err(failed)?;
     let mut buffer = vec![0; STEP];
     // The last bytes are the digest of all before them.
-    let mut digest = Sha256::new();
+    let mut digest = Context::new(&SHA256);
     let mut last_bytes = Vec::new();
     let mut left = record.snapshot_size;
     loop {
@@ -80,7 +80,7 @@ fn decompress_into(
     if (input.bytes, input.sha256()) != (record.size, record.sha256.clone()) {
         return Err(damaged("its size or its SHA-256 is not that of its record"));
     }
-    if left > 0 || digest.finalize()[..] != last_bytes {
+    if left > 0 || digest.finish().as_ref() != last_bytes {
         return Err(damaged("the snapshot in it does not fit its digest"));
     }
     Ok(())

@@ -6,9 +6,9 @@ use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use kelson_storage::hooks::{Tables, parse_row};
 use kelson_storage::{RevisionKey, Row};
-use sha2::Digest as _;
 
 use super::EtcdFileError;
 use super::metadata::DatabaseMetadata;
@@ -83,11 +83,11 @@ impl SnapshotWriter {
 /// The SHA-256 of a file. Leaves its position at the end.
 fn digest(file: &mut File) -> std::io::Result<[u8; 32]> {
     file.seek(SeekFrom::Start(0))?;
-    let mut hash = sha2::Sha256::new();
+    let mut hash = Context::new(&SHA256);
     let mut buffer = vec![0; 1 << 20];
     loop {
         match file.read(&mut buffer)? {
-            0 => return Ok(hash.finalize().into()),
+            0 => return Ok(hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes")),
             read => hash.update(&buffer[..read]),
         }
     }

@@ -8,12 +8,12 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use kelson_storage::Access;
 use kelson_storage::hooks::{Timeout, append_row, is_hashed, parse_revision, parse_row};
 use kelson_storage::{HashKv, LogId, RevisionKey, Row};
 use rustix::fs::flock;
-use sha2::Digest as _;
 
 use super::EtcdFileError;
 use super::bolt::{Bolt, BucketLocation};
@@ -107,7 +107,7 @@ pub fn check_digest(path: &Path) -> Result<DigestCheck, EtcdFileError> {
     if bytes % SECTOR != DIGEST_LEN {
         return Ok(DigestCheck::Missing);
     }
-    let mut hash = sha2::Sha256::new();
+    let mut hash = Context::new(&SHA256);
     let mut left = bytes - DIGEST_LEN;
     let mut buffer = vec![0; 1 << 20];
     while left > 0 {
@@ -118,7 +118,7 @@ pub fn check_digest(path: &Path) -> Result<DigestCheck, EtcdFileError> {
     }
     let mut expected = [0; DIGEST_LEN as usize];
     file.read_exact(&mut expected).map_err(failed)?;
-    let found: [u8; 32] = hash.finalize().into();
+    let found: [u8; 32] = hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes");
     Ok(if found == expected { DigestCheck::Fits } else { DigestCheck::Differs { expected, found } })
 }
 

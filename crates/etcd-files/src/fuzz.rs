@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
 use kelson_storage::hooks::revision_bytes;
 use kelson_storage::log::DurableIndex;
 use kelson_storage::{DataDir, Options, RevisionKey, open};
-use sha2::Digest as _;
 
 use super::database::{Database, DigestCheck, check_digest};
 use super::import::{ImportPlan, import};
@@ -48,8 +48,8 @@ pub fn restore(data: &[u8], dir: &Path) {
         0 => bolt::with_corrected_checksums(rest),
         _ => file_of(&content(rest)),
     };
-    let digest = sha2::Sha256::digest(&file);
-    file.extend_from_slice(&digest);
+    let digest = digest(&SHA256, &file);
+    file.extend_from_slice(digest.as_ref());
     let path = dir.join("snapshot.db");
     if fs::write(&path, file).is_err() {
         return;

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::authpb::{Role, User};
 use kelson_storage::{Position, Reader, Row, TableChange};
-use sha2::{Digest, Sha256};
 
 use super::current_timeline::CurrentTimeline;
 use crate::error::BackupError;
+use crate::streams::sha256;
 use crate::utc::UtcTime;
 
 /// The first bytes of a block. The last of them is the version of the format.
@@ -112,8 +112,8 @@ impl StateDigest {
     /// The digest of those rows that have this revision.
     pub(super) fn of_rows(rows: &[Row], revision: i64) -> u64 {
         let rows = rows.iter().filter(|row| row.key.main == revision);
-        let digest = rows.fold(Sha256::new(), |digest, row| digest.chain_update(&row.kv));
-        digest.finalize()[..8].iter().fold(0, |number, byte| (number << 8) | u64::from(*byte))
+        let digest = sha256(rows.map(|row| &row.kv[..]));
+        digest.as_ref()[..8].iter().fold(0, |number, byte| (number << 8) | u64::from(*byte))
     }
 
     /// The hashes of both logs, if they can be compared.
@@ -226,8 +226,8 @@ impl Block {
         let content = self.encode_to_vec();
         let compressed = zstd::encode_all(content.as_slice(), LEVEL)?;
         let sizes = [content.len() as u64, compressed.len() as u64].map(u64::to_le_bytes).concat();
-        let digest = Sha256::new().chain_update(&sizes).chain_update(&compressed).finalize();
-        Ok([MAGIC.as_slice(), &sizes, &digest, &compressed].concat())
+        let digest = sha256([&sizes[..], &compressed]);
+        Ok([MAGIC.as_slice(), &sizes, digest.as_ref(), &compressed].concat())
     }
 
     /// Why the block cannot be what a member has written.
@@ -317,7 +317,7 @@ impl<R: Read> Blocks<R> {
         if (compressed.len() as u64) < compressed_len {
             return Err(damaged("its end is missing"));
         }
-        if Sha256::new().chain_update(sizes).chain_update(&compressed).finalize()[..] != *digest {
+        if *sha256([sizes, &compressed]).as_ref() != *digest {
             return Err(damaged("a block in it does not fit its SHA-256"));
         }
         let mut content = Vec::new();
@@ -356,8 +356,8 @@ pub fn fuzz(data: &[u8]) -> usize {
     let mut accepted = read(data).into_iter().flatten().count();
     let Ok(compressed) = zstd::encode_all(data, 1) else { return accepted };
     let sizes = [data.len() as u64, compressed.len() as u64].map(u64::to_le_bytes).concat();
-    let digest = Sha256::new().chain_update(&sizes).chain_update(&compressed).finalize();
-    let file = [MAGIC.as_slice(), &sizes, &digest, &compressed].concat();
+    let digest = sha256([&sizes[..], &compressed]);
+    let file = [MAGIC.as_slice(), &sizes, digest.as_ref(), &compressed].concat();
     for block in read(&file).into_iter().flatten() {
         let again = block.compress().map(|file| read(&file)).unwrap_or_default();
         assert!(matches!(&again[..], [Ok(same)] if *same == block), "nothing is lost");

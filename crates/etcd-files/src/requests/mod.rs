@@ -8,6 +8,7 @@ mod messages;
 mod portable;
 mod unknown;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -17,7 +18,6 @@ use kelson_api::command::{AuthInfo, Batch, ClusterVersionSet, Command, Login, Me
 use kelson_api::etcdserverpb::Member;
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::nested::{decode_txn, entry_with};
-use sha2::{Digest, Sha256};
 
 pub(super) use self::messages::V2Write;
 use self::messages::{
@@ -282,13 +282,13 @@ struct Salt {
 
 impl Salt {
     fn bytes(&self, user: &str) -> [u8; 16] {
-        let mut hash = Sha256::new();
-        hash.update(self.cluster_id.to_be_bytes());
-        hash.update(self.index.to_be_bytes());
-        hash.update(user);
-        let digest = hash.finalize();
+        let mut hash = Context::new(&SHA256);
+        hash.update(&self.cluster_id.to_be_bytes());
+        hash.update(&self.index.to_be_bytes());
+        hash.update(user.as_bytes());
+        let digest = hash.finish();
         let mut salt = [0; 16];
-        salt.copy_from_slice(&digest[..16]);
+        salt.copy_from_slice(&digest.as_ref()[..16]);
         salt
     }
 }

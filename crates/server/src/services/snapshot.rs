@@ -3,13 +3,13 @@
 
 use std::io;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::SnapshotResponse;
 use kelson_etcd_files::SnapshotFile;
-use sha2::{Digest, Sha256};
 use tonic::Status;
 
 use super::admission::LeaderWatch;
@@ -75,7 +75,7 @@ struct SnapshotChunks {
     /// The bytes of the current part of the file that are not in a chunk yet.
     pending: Bytes,
     /// The running checksum of the file. `None` after the last message, which carries the checksum.
-    digest: Option<Sha256>,
+    digest: Option<Context>,
     left: u64,
     version: String,
 }
@@ -89,7 +89,7 @@ impl SnapshotChunks {
         Self {
             parts: Box::new(parts.fuse()),
             pending: Bytes::new(),
-            digest: Some(Sha256::new()),
+            digest: Some(Context::new(&SHA256)),
             left,
             version,
         }
@@ -138,7 +138,7 @@ impl SnapshotChunks {
             digest.update(&blob);
             self.digest = Some(digest);
         } else if self.left == 0 {
-            blob = Bytes::copy_from_slice(&digest.finalize());
+            blob = Bytes::copy_from_slice(digest.finish().as_ref());
         } else {
             return Err(failure("snapshot is shorter than announced"));
         }
@@ -153,6 +153,8 @@ impl SnapshotChunks {
 
 #[cfg(test)]
 mod tests {
+    use sha2::{Digest, Sha256};
+
     use super::*;
 
     async fn collect(
