@@ -6,6 +6,15 @@ refuses() {
   grep -qF -- "$1" refusal.log || fail "not refused with: $1"
 }
 upgrade() { helm upgrade etcd "$CHART" --set image=kelson,backup.existingClaim=backups "$@"; }
+live() { [ "$(kubectl get statefulset etcd --output="jsonpath={$1}")" = "$2" ] || fail "$1 is not $2"; }
+
+# Sets the condition Ready of etcd-0, etcd-1 and so on.
+ready() {
+  local n=0 status
+  for status; do
+    kubectl patch pod etcd-$((n++)) --subresource=status --patch='{"status": {"conditions": [{"type": "Ready", "status": "'"$status"'"}]}}'
+  done
+}
 
 # Stands in for the definition of an operator's kind, and checks no field.
 define() {
@@ -58,6 +67,52 @@ upgrade --set 'stopped=true,restore={--latest}'
 upgrade
 kubectl get persistentvolumeclaim data-etcd-{0,1,2}
 [ "$(kubectl get statefulset etcd --output='jsonpath={.spec.replicas}')" = 3 ] || fail "the members stay stopped"
+
+echo "An upgrade stops no member that the quorum needs."
+for n in 0 1 2; do kubectl run etcd-$n --image=kelson 2>/dev/null; done
+ready True True True
+upgrade >notes.log
+! grep 'delete pod' notes.log || fail "the notes ask to delete ready pods"
+refuses "would stop etcd-1, which is still a member" upgrade --set replicas=1
+ready True False True
+refuses "etcd-1 is not ready, and a rollout would also stop etcd-2" upgrade
+ready False True True
+refuses "etcd-0 is not ready, and a rollout would also stop etcd-1" upgrade
+
+echo "The printed commands pause and resume rollouts. An upgrade is accepted while rollouts are paused."
+eval "$(grep 'patch statefulset' refusal.log)"
+upgrade >notes.log
+live .spec.updateStrategy.type OnDelete
+eval "$(grep 'patch statefulset' notes.log)"
+live .spec.updateStrategy.type RollingUpdate
+refuses "etcd-0 is not ready" upgrade
+
+echo "An upgrade can correct the pod at which a rollout waits. Without a quorum, the notes say how to restart all pods."
+ready True True False
+upgrade
+ready False False False
+upgrade >notes.log
+grep 'delete pod -l app=etcd$' notes.log || fail "the notes lack the command"
+
+echo "With --reuse-values, a published chart takes its own image, unless the user has chosen an image."
+for version in 1 2; do
+  cp --recursive "$CHART" published-$version
+  sed -i "s|^  image: \"\"|  image: kelson:$version|" published-$version/Chart.yaml
+done
+helm upgrade etcd published-1 --reset-values
+helm upgrade etcd published-2 --reuse-values
+live '.spec.template.spec.containers[0].image' kelson:2
+helm upgrade etcd published-1 --set image=own
+helm upgrade etcd published-2 --reuse-values
+live '.spec.template.spec.containers[0].image' own
+
+echo "The default image of the chart 0.4.0 is not reused."
+cp --recursive "$CHART" published-0
+sed -i '/^ignoreBackups:/d; s|^image: ""|image: registry.example/etcd:0.4.0@sha256:0|' published-0/values.yaml
+helm upgrade etcd published-0 --reset-values
+refuses "--reset-then-reuse-values" helm upgrade etcd published-2 --reuse-values
+helm upgrade etcd published-2 --reset-then-reuse-values
+live '.spec.template.spec.containers[0].image' kelson:2
 
 echo "The objects of all values are accepted."
 define Issuer cert-manager.io

@@ -6,3 +6,7 @@ version: 0.4.0
 appVersion: "0.4.0"
 kubeVersion: ">=1.25.0-0"
 keywords: [etcd, key-value, raft]
+annotations:
+  # The default image, which a published chart names here. In values.yaml, `helm upgrade --reuse-values` would replace
+  # the default with that of the previous release.
+  image: ""

@@ -2,7 +2,8 @@
 # A subchart needs it. Another name is another cluster.
 fullnameOverride: ""
 
-# Required. A published chart names its image here. Give each version of Kelson its own tag, or name a digest.
+# Empty means the image of the chart's version. Only a published chart has such an image, so the chart in the source tree
+# requires this value. Give each version of Kelson its own tag, or name a digest.
 image: ""
 imagePullPolicy: IfNotPresent
 # Names of Secrets.

@@ -1,7 +1,11 @@
 {{/* Refuses values that would have no effect or would harm a cluster, where the schema cannot say how to fix them. */}}
 {{- define "kelson.check" -}}
 {{- $values := .Values }}
-{{- $_ := required "image is not set: push Kelson's image to your registry, and give --set image=REPOSITORY:TAG" $values.image }}
+{{- $_ := required "image is not set: push Kelson's image to your registry, and give --set image=REPOSITORY:TAG" (include "kelson.image" .) }}
+{{- /* The published chart 0.4.0 had its image among its default values. Only the values of that chart lack ignoreBackups. */}}
+{{- if and .Chart.Annotations.image (contains "/etcd:0.4.0@" (include "kelson.image" .)) (not (hasKey $values "ignoreBackups")) }}
+{{- fail "--reuse-values would keep the default image of the chart 0.4.0: upgrade once with --reset-then-reuse-values instead" }}
+{{- end }}
 {{- $fullName := include "kelson.name" . }}
 {{- if not (or .Chart.IsRoot $values.fullnameOverride) }}
 {{- fail "a subchart needs fullnameOverride, or its objects would have the names of its parent's: for a cluster that exists, give the name of its StatefulSet" }}
@@ -72,6 +76,29 @@
 {{- if and (hasPrefix "--data-dir=" .) (ne . (print "--data-dir=" (include "kelson.dataDir" $))) }}
 {{- fail (printf "the members have %s, and another directory would have other data or none: set storage.directory=%s. A restore needs no new directory" . (base .)) }}
 {{- end }}
+{{- end }}
+{{- end }}
+{{- if not $values.stopped }}
+{{- include "kelson.checkQuorum" . }}
+{{- end }}
+{{- end }}
+
+{{/*
+Refuses an upgrade that could stop a member which the quorum needs. Without the feature gate MaxUnavailableStatefulSet,
+the StatefulSet controller restarts a pod as soon as all pods with higher ordinals are updated and ready. The controller
+ignores the pods with lower ordinals, and the disruption budget. A chart cannot read feature gates, so the check applies
+to every version of Kubernetes.
+*/}}
+{{- define "kelson.checkQuorum" -}}
+{{- $name := include "kelson.name" . }}
+{{- range $expected, $ordinal := include "kelson.readyOrdinals" . | fromJsonArray }}
+{{- $pod := printf "%s-%d" $name (int $ordinal) }}
+{{- if ge (int $ordinal) (int $.Values.replicas) }}
+{{- fail (printf "replicas=%d would stop %s, which is still a member: run `kelson member remove` for that member first, and wait until its pod is no longer ready" (int $.Values.replicas) $pod) }}
+{{- end }}
+{{- if and (ne (int $ordinal) $expected) (not (include "kelson.isRolloutPaused" $)) }}
+{{- $down := printf "%s-%d" $name $expected }}
+{{- fail (printf "%s is not ready, and a rollout would also stop %s, which can end the quorum: repeat the upgrade when %s is ready. If the upgrade cannot wait, pause rollouts with this command, repeat the upgrade, and follow the steps that Helm then prints:\n\n  %s" $down $pod $down (include "kelson.strategyCommand" (list $ "OnDelete"))) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -3,6 +3,39 @@
 {{ .Values.fullnameOverride | default .Release.Name }}
 {{- end }}
 
+{{- define "kelson.image" -}}
+{{ .Values.image | default .Chart.Annotations.image }}
+{{- end }}
+
+{{/* The ordinals of the pods that are ready and not terminating, as a JSON list. Empty under `helm template`. */}}
+{{- define "kelson.readyOrdinals" -}}
+{{- $name := include "kelson.name" . }}
+{{- $ready := list }}
+{{- range $ordinal := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int | until }}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $ordinal) }}
+{{- range dig "status" "conditions" list $pod }}
+{{- if and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp) }}
+{{- $ready = append $ready $ordinal }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- toJson $ready }}
+{{- end }}
+
+{{/*
+Empty unless the user has paused rollouts. The chart leaves updateStrategy to kubectl, because a server-side apply cannot
+remove the field rollingUpdate, which Kubernetes fills in and then refuses beside OnDelete.
+*/}}
+{{- define "kelson.isRolloutPaused" -}}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kelson.name" .) }}
+{{- if eq (dig "spec" "updateStrategy" "type" "" $live) "OnDelete" }}true{{ end }}
+{{- end }}
+
+{{/* The command that sets updateStrategy, from a list of the root context and the strategy. */}}
+{{- define "kelson.strategyCommand" -}}
+kubectl -n {{ (first .).Release.Namespace }} patch statefulset {{ include "kelson.name" (first .) }} -p '{"spec":{"updateStrategy":{"type":"{{ last . }}","rollingUpdate":null}}}'
+{{- end }}
+
 {{- define "kelson.serverSecret" -}}
 {{ .Values.tls.serverSecret | default (print (include "kelson.name" .) "-server") }}
 {{- end }}
@@ -141,7 +174,7 @@ imagePullSecrets:
 {{- end }}
 
 {{- define "kelson.container" -}}
-image: {{ quote .Values.image }}
+image: {{ include "kelson.image" . | quote }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}
 resources:
   {{- toYaml .Values.resources | nindent 2 }}

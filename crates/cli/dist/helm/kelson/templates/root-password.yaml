@@ -22,7 +22,7 @@ spec:
         - name: auth
           {{- /* The client needs little of a member's resources. */}}
           {{- $small := dict "requests" (dict "cpu" "10m") "limits" (dict "memory" "128Mi") }}
-          {{- include "kelson.container" (dict "Values" (set (deepCopy .Values) "resources" $small)) | nindent 10 }}
+          {{- include "kelson.container" (dict "Chart" .Chart "Values" (set (deepCopy .Values) "resources" $small)) | nindent 10 }}
           env:
             - { name: ETCDCTL_ENDPOINTS, value: "https://{{ $name }}:2379" }
             {{- include "kelson.login" . | nindent 12 }}
