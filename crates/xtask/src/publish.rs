@@ -129,11 +129,11 @@ fn pushed_image() -> Result<String, String> {
     Ok(read(&folder().join(IMAGE_FILE))?.trim().to_owned())
 }
 
-/// The chart's values with this image.
-fn with_image(values: &str, image: &str) -> Result<String, String> {
+/// The text of Chart.yaml with this default image.
+fn with_image(metadata: &str, image: &str) -> Result<String, String> {
     let (before, after) =
-        values.split_once("\nimage: \"\"\n").ok_or("the chart's values have no empty image")?;
-    Ok(format!("{before}\nimage: {image:?}\n{after}"))
+        metadata.split_once("\n  image: \"\"\n").ok_or("Chart.yaml has no empty image")?;
+    Ok(format!("{before}\n  image: {image:?}\n{after}"))
 }
 
 fn push_chart(to: &str) -> Result<(), String> {
@@ -141,8 +141,8 @@ fn push_chart(to: &str) -> Result<(), String> {
     let source = root().join("crates/cli/dist/helm/kelson");
     run_command(Command::new("cp").arg("--recursive").arg(source).arg(dir.path()))?;
     let chart = dir.path().join("kelson");
-    let values = chart.join("values.yaml");
-    write(&values, &with_image(&read(&values)?, &pushed_image()?)?)?;
+    let metadata = chart.join("Chart.yaml");
+    write(&metadata, &with_image(&read(&metadata)?, &pushed_image()?)?)?;
     let mut package = Command::new(helm_tools()?.join("helm"));
     package.args(["package", "--version", VERSION, "--app-version", VERSION]).arg(chart);
     run_command(package.current_dir(folder()))?;
@@ -210,9 +210,9 @@ mod tests {
     }
 
     #[test]
-    fn the_values_of_the_chart_have_a_place_for_the_image() {
-        let values = read(&root().join("crates/cli/dist/helm/kelson/values.yaml")).expect("values");
-        let filled = with_image(&values, "a.example/etcd:1").expect("a place");
-        assert!(filled.contains("\nimage: \"a.example/etcd:1\"\n"), "{filled}");
+    fn the_chart_has_a_place_for_the_image() {
+        let chart = read(&root().join("crates/cli/dist/helm/kelson/Chart.yaml")).expect("read");
+        let filled = with_image(&chart, "a.example/etcd:1").expect("a place");
+        assert!(filled.contains("\n  image: \"a.example/etcd:1\"\n"), "{filled}");
     }
 }
