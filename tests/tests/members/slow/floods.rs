@@ -140,7 +140,7 @@ async fn the_reserve_is_bounded_and_no_alarm_of_a_client_has_one() {
     // A write that stores nothing uses nothing of the reserve.
     let large = TERMINATING.replace("\"u\"", &format!("\"{}\"", "u".repeat(1 << 20)));
     let never = pb::TxnRequest {
-        failure: vec![request::put_op(OBJECT, &large)],
+        failure: request::txn([request::put_op(OBJECT, &large)]).success,
         ..pb::TxnRequest::default()
     };
     for _ in 0..40 {
@@ -196,9 +196,7 @@ async fn a_sorted_read_holds_only_its_limit_or_is_refused() {
     for number in 0..1100 {
         calls::put(&channel, request::put(format!("a{number:04}"), "x")).await;
     }
-    let read = pb::RequestOp {
-        request: Some(pb::request_op::Request::RequestRange(request::range("a", "l"))),
-    };
+    let read = pb::request_op::Request::RequestRange(request::range("a", "l"));
     let txn = request::txn([request::put_op("x", "y"), read.clone(), read.clone(), read]);
     let refusal = KvClient::new(channel).txn(txn).await.expect_err("180 MB");
     assert_contains(refusal.message(), "does not fit into --memory-limit");
