@@ -116,7 +116,7 @@ const TABLE: &[Row] = &[
     (JOB, LINKED, OLD, Some(OLD), |it| it.has_terminating_pod = true, "Wait"),
     (JOB, LINKED, OLD, Some(FAILED), |it| it.has_lost_pod = true, "Resume"),
     (JOB, LINKED, OLD, Some(FAILED), |_| {}, "Exists"),
-    (JOB, LINKED_IN_FILE, OLD, Some(FAILED), |it| it.has_lost_pod = true, "Exists"),
+    (JOB, LINKED_IN_FILE, OLD, Some(FAILED), |it| (it.has_lost_pod, it.differs) = (true, false), "Exists"),
     (CRON_JOB, LINKED_IN_FILE, OLD, None, |_| {}, "will repeat its last scheduled run"),
     (CRON_JOB, LINKED, OLD, None, |_| {}, "(Create, None)"),
 
