@@ -98,12 +98,29 @@ impl<'a> Selection<'a> {
         self.span = Some(revision.min(*span.start())..=revision.max(*span.end()));
     }
 
-    /// Selects deletions that the user has named, and what they have removed.
-    pub(crate) fn add_named(&mut self, named: &[&Deletion]) {
+    /// Selects deletions that the user has named, and what they have removed. If the user has given an interval, the pods
+    /// of the named objects that were deleted within the interval are selected too: `kubectl delete all` deletes the pods
+    /// of a Job before the Job.
+    pub(crate) fn add_named(
+        &mut self,
+        named: &[&Deletion],
+        interval: Option<&RangeInclusive<i64>>,
+    ) {
         let wanted: HashSet<_> = named.iter().map(|it| (&it.key, it.began)).collect();
+        let owners: HashSet<_> = named.iter().map(|it| it.object.id).collect();
+        let role = |linked: &Linked<'_>| {
+            let Deletion { key, began, object, .. } = linked.deletion;
+            if wanted.contains(&(key, *began)) {
+                return Some(Role::Named);
+            }
+            let is_pod_of_named = linked.key.resource.0 == "pods"
+                && object.is_generated
+                && interval.is_some_and(|interval| interval.contains(began))
+                && object.owners.iter().any(|owner| owners.contains(owner));
+            is_pod_of_named.then_some(Role::Linked)
+        };
         let all = self.deletions.all.iter().enumerate();
-        let roots = all.filter(|(_, it)| wanted.contains(&(&it.deletion.key, it.deletion.began)));
-        self.add_deletions(roots.map(|(at, _)| (at, Role::Named)).collect());
+        self.add_deletions(all.filter_map(|(at, it)| Some((at, role(it)?))).collect());
     }
 
     /// Selects the deletions that began within these revisions, and what they have removed.

@@ -122,7 +122,7 @@ impl Wanted {
         let named =
             deleted.iter().map(|key| point::deletion_of(deletions, key, &revisions, &self.flags));
         let named = named.collect::<Result<Vec<_>, _>>()?;
-        selection.add_named(&named);
+        selection.add_named(&named, self.revisions.as_ref());
         selection.add_living(&living, true)?;
         let began = || named.iter().map(|it| it.began);
         let span = began().min().zip(began().max()).filter(|_| living.is_empty());

@@ -479,6 +479,21 @@ fn different_objects_with_one_name_are_offered_and_none_is_guessed() {
 }
 
 #[test]
+fn a_named_job_has_its_state_from_before_the_deletion_of_its_pod_in_the_interval() {
+    let store = Store::start(&[]);
+    let keys = ["pods/shop/report-a", "jobs/shop/report"];
+    let job = with(object("Job", "report", None), "apiVersion", "batch/v1");
+    store.put(keys[1], &job);
+    store.put(keys[0], object("Pod", "report-a", Some(("Job", "report"))));
+    let since = store.mark(keys[0]).to_string();
+    let failed = json!([{"type": "Failed", "status": "True"}]);
+    store.put(keys[1], with(job.clone(), "status.conditions", failed));
+    store.delete(&keys);
+    store.undo(&["-n=shop", "job/report", "--since", &since]).ok();
+    assert_eq!((store.get(keys[0]), store.read(keys[1])), (String::new(), job));
+}
+
+#[test]
 fn a_pod_is_written_when_the_old_one_is_gone_and_a_job_goes_on() {
     let store = Store::start(&[]);
     let keys = ["pods/shop/bare", "pods/shop/report-a", "jobs/shop/report"];
