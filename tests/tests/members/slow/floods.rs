@@ -190,7 +190,9 @@ async fn a_sorted_read_holds_only_its_limit_or_is_refused() {
     assert!(highest.is_some_and(|highest| by_value.kvs[0].value == highest));
     let refusal = calls::try_range(&channel, sorted(SortTarget::Mod, 0)).await.expect_err("60 MB");
     assert_contains(refusal.message(), "does not fit into --memory-limit");
-    assert_eq!(calls::range(&channel, sorted(SortTarget::Value, 300)).await.kvs.len(), 300);
+    let mut client = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+    let half = client.range(sorted(SortTarget::Value, 300)).await.expect("30 MB");
+    assert_eq!(half.get_ref().kvs.len(), 300);
 
     // The small keys at the start of the range must not hide the size of the response.
     for number in 0..1100 {
@@ -198,6 +200,6 @@ async fn a_sorted_read_holds_only_its_limit_or_is_refused() {
     }
     let read = pb::request_op::Request::RequestRange(request::range("a", "l"));
     let txn = request::txn([request::put_op("x", "y"), read.clone(), read.clone(), read]);
-    let refusal = KvClient::new(channel).txn(txn).await.expect_err("180 MB");
+    let refusal = client.txn(txn).await.expect_err("180 MB");
     assert_contains(refusal.message(), "does not fit into --memory-limit");
 }

@@ -685,7 +685,8 @@ fn recreated_objects_are_named_and_one_flag_replaces_them() {
         &["secret shop/password, if that encrypted"],
     );
     store.delete(&[WEB[0]]);
-    assert!(store.follow(&said).ok().contains("restored 4 of 4 objects"));
+    let advice = said.split_once("To overwrite them").expect("advice").1;
+    assert!(store.follow(advice).ok().contains("restored 4 of 4 objects"));
     old.iter().for_each(|(key, value)| assert_eq!(store.get(key), *value));
 
     // An encrypted object that was restored and then changed is not taken for a new one.
