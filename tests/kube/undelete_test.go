@@ -134,7 +134,8 @@ func (s *shop) undoNamespace(source string, isKilled bool) {
 	}
 	s.undo(words...)
 	s.use(namespace, want)
-	if said := s.undo(words...); !strings.Contains(said, "restored 0 of") {
+	// A snapshot cannot show whether the changes since were part of the accident, so they are reported as conflicts.
+	if said := s.run(source != "snapshot", append([]string{"undo"}, words...)...); !strings.Contains(said, "restored 0 of") {
 		t.Fatal("a repetition brings back what the controllers have replaced")
 	}
 }

@@ -103,7 +103,8 @@ async fn a_member_that_is_restored_late_gets_the_revision_of_the_others() {
     (0..2).for_each(|index| cluster.wait_ready(index));
     let early = put(&cluster.channel(0), "early", 0).await;
     assert!(early > 1 << 50, "{early}");
-    saved(repo.path(), early).await;
+    // The write may precede the first backup of the new timeline, and is then in no change file.
+    kelson(["backup", "now", "--endpoints", &cluster.endpoint(0)]).ok();
     let list = backup("list", repo.path(), &["-w=json"]).ok();
     let list: serde_json::Value = serde_json::from_str(&list).expect("JSON");
     let first = format!("--timeline={}", list["timelines"][0]["id"].as_str().expect("an id"));
