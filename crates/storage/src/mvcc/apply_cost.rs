@@ -20,7 +20,7 @@ const DELETION_COST: usize = 256;
 const READ_BYTES_PER_COST: usize = 4;
 
 impl Reader {
-    /// Estimates the time for the stored data that a command reads, copies or deletes. The unit is
+    /// Estimates the time that a command needs to read, copy or delete stored data. The unit is
     /// the time to replicate one byte of a value. Does not read the disk.
     pub fn apply_cost(&self, op: &Op) -> usize {
         match op {

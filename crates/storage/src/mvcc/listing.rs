@@ -57,7 +57,8 @@ pub struct Listing {
     remaining: usize,
     encoded_len: usize,
     longest: usize,
-    /// Memory that is needed to read the short rows whose values are only on disk. Unit: bytes.
+    /// Memory that is needed to read the rows of at most [`INLINE_MAX`] bytes whose values are only on
+    /// disk. Unit: bytes.
     disk_bytes: usize,
 }
 
