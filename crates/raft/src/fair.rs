@@ -34,7 +34,7 @@ impl Flow {
 pub struct Held {
     /// The amount that the connection holds.
     pub connection: usize,
-    /// The amount that the client holds, including that of the connection.
+    /// The amount that all connections of the client hold, including this connection.
     pub client: usize,
 }
 

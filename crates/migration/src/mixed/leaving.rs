@@ -1,5 +1,5 @@
-//! Sends RPCs to a voter that the last membership change in the log removes. openraft no longer
-//! contacts that voter, but in a cluster with etcd members the voter counts towards the quorum
+//! Sends RPCs to a voter that the last membership change in the log removes. openraft does not
+//! contact that voter, but in a cluster with etcd members the voter counts towards the quorum
 //! until the change is committed.
 
 use kelson_raft::internals::{

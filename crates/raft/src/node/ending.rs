@@ -16,7 +16,7 @@ pub enum Ending {
     /// The member's data is an old copy or was lost; see `Node::outdated_error`.
     Outdated,
     /// The member was started from the files of an etcd, and now has a vote or an entry to write.
-    /// It writes nothing until the process is restarted, which moves etcd's files aside. No
+    /// The member writes nothing until a restart of the process moves etcd's files aside. No
     /// shutdown is needed before the restart.
     Restart,
 }

@@ -36,7 +36,7 @@ impl Pipeline {
     }
 
     /// Submits `requests`, each paired with its size in bytes, and returns the stream of results.
-    /// That stream ends after the first refusal.
+    /// The stream of results ends after the first refusal.
     pub(crate) fn run(
         self,
         requests: impl Stream<Item = (AppendEntriesRequest<TypeConfig>, usize)> + Send + 'static,

@@ -69,8 +69,8 @@ impl LeaderQuality {
             voters.iter().filter(|id| **id != leader).filter_map(|id| self.mean(*id)),
         );
         others.sort_unstable();
-        // `usual` is the mean round trip needed to reach a majority without the leader: that of the
-        // slowest among the fastest voters that, with this member, form a majority.
+        // `usual` is the mean round trip needed to reach a majority without the leader. The fastest
+        // voters form a majority with this member, and the slowest of those voters determines `usual`.
         let Some(usual) = others.get((voters.len() / 2).saturating_sub(1)) else { return false };
         let slow =
             self.round_trips.get(&leader).into_iter().flatten().filter(|(_, time)| *time > SLOW);

@@ -1,4 +1,4 @@
-//! Compares the revision of this member with that of another member, whichever binary it runs.
+//! Compares this member's revision with the revision of another member, which may run etcd or Kelson.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! The file `addresses`, which holds the new peer URLs of the members after all of them were moved
 //! while the cluster was stopped. The file is a local hint and is not part of the replicated data.
-//! It applies until the state contains a newer membership change.
+//! The file applies until the state contains a newer membership change.
 
 use std::collections::BTreeMap;
 use std::fs;

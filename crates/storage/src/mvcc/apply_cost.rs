@@ -36,7 +36,8 @@ impl Reader {
 
     fn txn_cost(&self, txn: &TxnRequest) -> usize {
         let compares = txn.compare.iter().filter(|it| !it.range_end.is_empty()).map(|compare| {
-            let (key, range_end) = (compare.key.clone(), compare.range_end.clone());
+            let key = compare.key.clone();
+            let range_end = compare.range_end.clone();
             let keys_only = compare.target != CompareTarget::Value as i32;
             self.read_cost(&RangeRequest { key, range_end, keys_only, ..RangeRequest::default() })
         });

@@ -55,7 +55,9 @@ impl Reader {
         let limit = limit.unwrap_or(u64::MAX);
         let stops_at_limit = range::is_key_order(request) && !range::has_filters(request);
         let span = KeySpan::new(&request.key, &request.range_end);
-        let (mut keys, mut bytes, mut largest_mean) = (0, 0, 0);
+        let mut keys = 0;
+        let mut bytes = 0;
+        let mut largest_mean = 0;
         for (part_keys, part_bytes) in self.state.index.read().sizes(&span) {
             keys += part_keys;
             bytes += part_bytes;
