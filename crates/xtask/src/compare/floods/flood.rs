@@ -232,7 +232,8 @@ impl Running {
             }
         };
         thread::sleep(LEAD_IN);
-        let (before, begun) = (count(), Instant::now());
+        let before = count();
+        let begun = Instant::now();
         thread::sleep(length);
         Ok((count() - before) / begun.elapsed().as_secs_f64())
     }

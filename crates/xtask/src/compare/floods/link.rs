@@ -184,7 +184,8 @@ impl<'a> Link<'a> {
                 return Ok(Some(Event::Data(payload)));
             }
             kind::HEADERS => {
-                let (mut is_ok, mut message) = (false, String::new());
+                let mut is_ok = false;
+                let mut message = String::new();
                 let decoded = self.decoder.decode(payload, |field| match &field.name[..] {
                     b"grpc-status" => is_ok = field.value == "0",
                     b"grpc-message" => {
