@@ -31,6 +31,7 @@ use self::replies::{Replies, Texts};
 use self::routes::Route;
 use self::transcode::Text;
 use self::values::{JsonError, JsonSplitter};
+use crate::clients::blocking::BlockingPool;
 use crate::clients::budget::{ConnectionBudget, Reservation, SMALL, Use};
 use crate::clients::remote::Remote;
 use crate::net::grpc_layer::GrpcService;
@@ -60,6 +61,8 @@ pub(crate) struct Gateway {
     /// base64 makes bytes a third longer and field names take space.
     value_bytes_max: usize,
     sockets: Arc<Semaphore>,
+    /// The threads that parse long requests.
+    parsers: BlockingPool,
 }
 
 impl Gateway {
@@ -75,6 +78,7 @@ impl Gateway {
             grpc,
             value_bytes_max: message_bytes_max.saturating_mul(2),
             sockets: Arc::new(Semaphore::new(SOCKETS_MAX)),
+            parsers: BlockingPool::new(),
         }
     }
 
@@ -144,7 +148,9 @@ impl Gateway {
         let connection_budget = Arc::clone(service.activity().connection_budget(&self.remote));
         let values = JsonSplitter::new(self.value_bytes_max);
         let reservation = connection_budget.reserve(Use::Transfer);
-        let mut reader = RequestReader { route, chunks, values, reservation, connection_budget };
+        let parsers = self.parsers.for_connection(&connection_budget);
+        let mut reader =
+            RequestReader { route, chunks, values, reservation, connection_budget, parsers };
         let path = &route.grpc_path;
         let response = if route.takes_stream {
             call::call(&service, path, metadata, &self.remote, reader.messages()).await
@@ -232,13 +238,28 @@ struct RequestReader {
     /// The memory reservation for the buffer of `values`.
     reservation: Reservation,
     connection_budget: Arc<ConnectionBudget>,
+    parsers: BlockingPool,
+}
+
+/// Runs `work`, which reads `len` bytes of JSON. Long work runs on the threads that connections share
+/// fairly, so that it does not delay the small requests of other clients.
+async fn parse<T: Send + 'static>(
+    parsers: &BlockingPool,
+    len: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    if len <= SMALL { Ok(work()) } else { parsers.run(work).await }
 }
 
 impl RequestReader {
     /// The next message; `None` at the end of the body.
     async fn message(&mut self) -> Result<Option<Bytes>, Status> {
         let value = loop {
-            if let Some(value) = self.values.next().map_err(malformed)? {
+            let mut values = std::mem::replace(&mut self.values, JsonSplitter::new(0));
+            let (next, values) =
+                parse(&self.parsers, values.unchecked(), || (values.next(), values)).await?;
+            self.values = values;
+            if let Some(value) = next.map_err(malformed)? {
                 break value;
             }
             match self.chunks.next().await {
@@ -255,8 +276,11 @@ impl RequestReader {
                 },
             }
         };
+        let input = &self.route.input;
+        let message = parse(&self.parsers, value.len(), move || read::to_protobuf(input, &value));
+        let message = message.await?;
         self.reservation.set(self.values.memory());
-        read::to_protobuf(&self.route.input, &value).map(Some)
+        message.map(Some)
     }
 
     /// Returns all request messages as a stream. As in etcd, an unreadable message ends the request

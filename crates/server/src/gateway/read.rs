@@ -7,14 +7,15 @@
 use std::collections::BTreeSet;
 
 use base64::Engine;
-use base64::alphabet;
-use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use base64::engine::{DecodePaddingMode, GeneralPurposeConfig};
 use bytes::Bytes;
 use prost_reflect::prost::Message;
 use prost_reflect::{
     Cardinality, DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, Value,
 };
 use tonic::Status;
+
+use super::values::plain_len;
 
 /// Maximum nesting depth of messages. The services decode up to a hundred levels below the
 /// outermost message.
@@ -240,7 +241,7 @@ fn string_len(bytes: &[u8]) -> usize {
         match bytes[at] {
             b'"' => return at + 1,
             b'\\' => at += 2,
-            _ => at += 1,
+            _ => at += 1 + plain_len(&bytes[at + 1..]),
         }
     }
     bytes.len()
@@ -266,11 +267,11 @@ fn kind_name(kind: &Kind) -> &'static str {
 
 /// Decodes base64 in either alphabet, with or without padding and line breaks.
 fn bytes_of(text: &str) -> Option<Bytes> {
-    const BREAKS: [char; 2] = ['\r', '\n'];
-    if text.contains(BREAKS) {
-        return bytes_of(&text.replace(BREAKS, ""));
+    // A search for a single character is many times as fast as a search for one of two.
+    if text.contains('\r') || text.contains('\n') {
+        return bytes_of(&text.replace(['\r', '\n'], ""));
     }
-    let is_url = text.contains(['-', '_']);
+    let is_url = text.contains('-') || text.contains('_');
     let padding = match text.len() % 4 {
         0 => DecodePaddingMode::RequireCanonical,
         _ => DecodePaddingMode::RequireNone,
@@ -278,8 +279,17 @@ fn bytes_of(text: &str) -> Option<Bytes> {
     let config = GeneralPurposeConfig::new()
         .with_decode_allow_trailing_bits(true)
         .with_decode_padding_mode(padding);
-    let alphabet = if is_url { &alphabet::URL_SAFE } else { &alphabet::STANDARD };
-    GeneralPurpose::new(alphabet, config).decode(text).ok().map(Bytes::from)
+    let engine = cfg_select! {
+        any(target_arch = "x86_64", target_arch = "aarch64") => {{
+            use base64::engine::Simd;
+            if is_url { Simd::url_safe(config) } else { Simd::standard(config) }
+        }}
+        _ => {{
+            use base64::alphabet::{STANDARD, URL_SAFE};
+            base64::engine::GeneralPurpose::new(if is_url { &URL_SAFE } else { &STANDARD }, config)
+        }}
+    };
+    engine.decode(text).ok().map(Bytes::from)
 }
 
 /// Parses an integer of the field's type from a number or a string.

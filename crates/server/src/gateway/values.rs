@@ -50,6 +50,15 @@ fn quoted(byte: u8) -> String {
     }
 }
 
+/// The number of bytes at the start of `bytes` that have no special meaning within a string.
+pub(super) fn plain_len(bytes: &[u8]) -> usize {
+    let is_plain = |byte: &u8| (*byte >= 0x20) & (*byte != b'"') & (*byte != b'\\');
+    // The test of a whole block has no early exit, so the compiler uses vector instructions.
+    let is_plain_block = |block: &&[u8; 32]| block.iter().fold(true, |all, it| all & is_plain(it));
+    let in_blocks = 32 * bytes.as_chunks().0.iter().take_while(is_plain_block).count();
+    in_blocks + bytes[in_blocks..].iter().take_while(|byte| is_plain(byte)).count()
+}
+
 const BEGIN_VALUE: &str = "looking for beginning of value";
 const BEGIN_KEY: &str = "looking for beginning of object key string";
 
@@ -119,6 +128,11 @@ impl JsonSplitter {
         self.bytes.capacity()
     }
 
+    /// The number of buffered bytes that [`Self::next`] has yet to check.
+    pub(super) fn unchecked(&self) -> usize {
+        self.bytes.len() - self.checked
+    }
+
     /// Appends the next bytes of the stream.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
@@ -151,6 +165,10 @@ impl JsonSplitter {
             }
             if self.step(byte)? {
                 return Ok(Some(self.take_value()));
+            }
+            if self.next == Next::InString {
+                let plain = plain_len(&self.bytes[self.checked..]);
+                self.checked += plain.min(self.bytes_max - self.checked);
             }
         }
         Ok(None)
