@@ -14,9 +14,10 @@ use tonic::Status;
 
 use super::budget::ConnectionBudget;
 
-/// The maximum number of long reads that one connection runs at a time. More would only compete for
-/// the CPU and hold more results in memory. Further callers wait, and leave the queue when their
-/// client disconnects.
+/// One connection runs one long read for each CPU at a time, within these limits. More would hold
+/// more results in memory, and would delay each wakeup of the threads that serve small requests.
+/// Further callers wait, and leave the queue when their client disconnects.
+const RUNNING_MIN: usize = 2;
 const RUNNING_MAX: usize = 8;
 /// The minimum cost of a piece of work in the fair queue. Unit: microseconds.
 const COST_MIN: usize = 100;
@@ -77,13 +78,17 @@ impl Drop for Queued<'_> {
 
 impl BlockingPool {
     pub(crate) fn new() -> Self {
-        Self::with(RUNNING_MAX)
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        Self::of(Capacity { common: cpus.clamp(RUNNING_MIN, RUNNING_MAX), reserve: RUNNING_MAX })
     }
 
     /// Creates a pool in which one connection may use `running_max` threads, and all together twice
     /// as many.
     pub(crate) fn with(running_max: usize) -> Self {
-        let threads = Capacity { common: running_max, reserve: running_max };
+        Self::of(Capacity { common: running_max, reserve: running_max })
+    }
+
+    fn of(threads: Capacity) -> Self {
         let queue = Queue { waiting: FairQueue::default(), running: Vec::new(), threads };
         Self { queue: Arc::new(Mutex::new(queue)), connection: None }
     }
