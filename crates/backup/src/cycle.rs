@@ -2,7 +2,6 @@
 //! old backups.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 
 use kelson_storage::Position;
@@ -10,7 +9,6 @@ use kelson_storage::Position;
 use super::changes::{Catalog, Expiry, Member, Protection, remove_strays};
 use super::encryption::Keys;
 use super::error::BackupError;
-use super::files::{self, PART};
 use super::record::{Notes, Record};
 use super::repository::{Backup, Repository};
 use super::retention::Keep;
@@ -19,9 +17,6 @@ use super::streams::AfterBytes;
 use super::timeline::Timeline;
 use super::utc::UtcTime;
 use super::verification::verify;
-
-/// Begins the name of the file that a backup is decompressed to for its verification.
-const SCRATCH: &str = "backup-trial";
 
 /// One backup cycle: takes a backup if due, verifies it, applies retention.
 pub struct BackupCycle<'a> {
@@ -37,8 +32,6 @@ pub struct BackupCycle<'a> {
     pub lowers_protection: bool,
     /// Up to which position changes are saved, or from which on they will be; `None` if none are.
     pub saved: Option<Position>,
-    /// Where a backup is decompressed for its verification.
-    pub work_dir: &'a Path,
     /// Whether no backup is due yet, if the last one has this time.
     pub is_recent: &'a dyn Fn(UtcTime) -> bool,
 }
@@ -215,10 +208,7 @@ impl BackupCycle<'_> {
         notes: &Notes,
         after: AfterBytes<'_>,
     ) -> Result<Record, BackupError> {
-        // Named like an unfinished file of this member, so that it is removed as one.
-        let scratch = format!("{SCRATCH}.{}{PART}", self.member.cluster.data_dirs[0]);
-        files::remove_in(self.work_dir, &scratch)?;
-        match verify(self.folder, record, &self.work_dir.join(scratch), after) {
+        match verify(self.folder, record, after) {
             // This member still has the data, so the file is of no use.
             Err(error @ BackupError::Damaged { .. }) => self.folder.remove(record).and(Err(error)),
             Err(error) => Err(error),

@@ -1,11 +1,13 @@
 //! Writes one backup: a snapshot file with its digest, as `etcdctl snapshot save` writes it,
 //! compressed with zstd.
 
-use std::io::Write;
+use std::io::{self, Write};
+use std::sync::mpsc::{Receiver, SyncSender};
 
 use aws_lc_rs::digest::{Context, SHA256};
+use bytes::Bytes;
 use kelson_etcd_files::SnapshotFile;
-use kelson_storage::{Position, Reader};
+use kelson_storage::{Position, Reader, pipeline};
 
 use super::encryption::Keys;
 use super::error::BackupError;
@@ -17,7 +19,9 @@ use super::timeline::Timeline;
 use super::utc::UtcTime;
 
 /// Level of the compression. Higher ones take much more processor time.
-const LEVEL: i32 = 3;
+const LEVEL: i32 = 1;
+/// The number of chunks of about 1 MiB that are read and hashed ahead of the compression.
+const CHUNKS_AHEAD: usize = 3;
 
 /// Writes a backup of everything applied so far, under the name of the time `now`, with this number in its
 /// timeline. `after` is called with the number of bytes after each step. Blocking.
@@ -48,18 +52,18 @@ pub(super) fn save(
     let failed = BackupError::io("write a backup to", repository.backend().path());
     let mut out = zstd::Encoder::new(Hashed::new(new), LEVEL).map_err(&failed)?;
     out.include_checksum(true).map_err(&failed)?;
-    let mut digest = Context::new(&SHA256);
-    for chunk in snapshot.chunks {
-        let chunk = chunk.map_err(BackupError::State)?;
-        digest.update(&chunk);
-        out.write_all(&chunk).map_err(&failed)?;
-        record.snapshot_size += chunk.len() as u64;
-        after(chunk.len() as u64).map_err(&failed)?;
-    }
-    let digest = digest.finish();
-    record.snapshot_size += digest.as_ref().len() as u64;
-    let written = out.write_all(digest.as_ref()).and_then(|()| out.finish());
-    let written = written.map_err(&failed)?;
+    let compress = |chunks: Receiver<Bytes>| {
+        chunks.into_iter().try_for_each(|chunk| {
+            out.write_all(&chunk)?;
+            record.snapshot_size += chunk.len() as u64;
+            after(chunk.len() as u64)
+        })
+    };
+    let ended = pipeline("backup-reader", CHUNKS_AHEAD, |to| read(snapshot, &to), compress);
+    let (read, compressed) = ended.map_err(&failed)?;
+    compressed.map_err(&failed)?;
+    read.map_err(BackupError::State)?;
+    let written = out.finish().map_err(&failed)?;
     record.size = written.bytes;
     record.sha256 = written.sha256();
     let (new, encrypted_size) = written.into_inner().end().map_err(&failed)?;
@@ -81,4 +85,14 @@ pub(super) fn save(
     repository.claim(&record, Some(&notes))?;
     new.finish()?;
     Ok((record, notes))
+}
+
+/// Sends the chunks of a snapshot, followed by their digest. Fails if nobody receives them.
+fn read(snapshot: SnapshotFile, to: &SyncSender<Bytes>) -> io::Result<()> {
+    let send = |chunk| to.send(chunk).map_err(io::Error::other);
+    let mut digest = Context::new(&SHA256);
+    for chunk in snapshot.chunks {
+        send(chunk.inspect(|chunk| digest.update(chunk))?)?;
+    }
+    send(Bytes::copy_from_slice(digest.finish().as_ref()))
 }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -34,11 +35,30 @@ const BUCKETS_MAX: usize = 64;
 /// one value has at most a few MiB.
 const RUN_BYTES_MAX: u64 = 1 << 30;
 
+/// The bytes of a database.
+pub(super) trait PageSource: std::fmt::Debug + Send + Sync {
+    /// Fills `buffer` with the bytes at `offset`.
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+}
+
+impl PageSource for File {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_exact_at(buffer, offset)
+    }
+}
+
+/// The checked header of a leaf or a branch.
+pub(super) struct PageHeader {
+    /// The number of pages, including the overflow pages.
+    pub(super) pages: u64,
+    pub(super) is_leaf: bool,
+}
+
 /// An open file.
 #[derive(Debug)]
 pub(super) struct Bolt {
     path: PathBuf,
-    file: File,
+    file: Box<dyn PageSource>,
     page_bytes: u64,
     /// Number of pages in use.
     pages: u64,
@@ -56,11 +76,11 @@ pub(super) enum BucketLocation {
 
 /// Called for each element: key, value, whether the value is a bucket, and the estimated share of the
 /// tree that comes before it.
-type Each<'a> = &'a mut dyn FnMut(&[u8], &[u8], bool, f64) -> Result<(), EtcdFileError>;
+pub(super) type Each<'a> = &'a mut dyn FnMut(&[u8], &[u8], bool, f64) -> Result<(), EtcdFileError>;
 
 /// Checks during a walk that no page occurs twice and that the keys are in order. Also measures how
 /// far the walk is.
-struct WalkChecks {
+pub(super) struct WalkChecks {
     /// One bit for each page.
     visited: Vec<u64>,
     last: Option<Vec<u8>>,
@@ -69,7 +89,7 @@ struct WalkChecks {
 }
 
 impl WalkChecks {
-    fn new(pages: u64) -> Self {
+    pub(super) fn new(pages: u64) -> Self {
         Self { visited: vec![0; pages.div_ceil(64) as usize], last: None, passed: 0.0 }
     }
 
@@ -107,8 +127,16 @@ impl Bolt {
         if !metadata.is_file() {
             return Err(foreign(path, "it is not a regular file"));
         }
-        let file_bytes = metadata.len();
-        let meta = newest_meta(path, &file, file_bytes)?;
+        Self::on(path, Box::new(file), metadata.len())
+    }
+
+    /// Like [`Self::open`], for any source of `file_bytes` bytes.
+    pub(super) fn on(
+        path: &Path,
+        file: Box<dyn PageSource>,
+        file_bytes: u64,
+    ) -> Result<Self, EtcdFileError> {
+        let meta = newest_meta(path, file.as_ref(), file_bytes)?;
         if meta.pages.checked_mul(meta.page_bytes).is_none_or(|bytes| bytes > file_bytes) {
             let reason = format!(
                 "the database has {} pages of {} bytes, but the file is shorter",
@@ -129,7 +157,7 @@ impl Bolt {
         self.pages * self.page_bytes
     }
 
-    fn damaged(&self, page: u64, reason: impl Into<String>) -> EtcdFileError {
+    pub(super) fn damaged(&self, page: u64, reason: impl Into<String>) -> EtcdFileError {
         let reason = format!("page {page}: {}", reason.into());
         EtcdFileError::damaged(&self.path, page.saturating_mul(self.page_bytes), reason)
     }
@@ -212,27 +240,22 @@ impl Bolt {
         if depth > DEPTH_MAX {
             return Err(self.damaged(number, "the tree is too deep"));
         }
-        let page = self.page(number, walk)?;
-        match le16(&page, 8) & (FLAG_BRANCH | FLAG_LEAF) {
-            FLAG_LEAF => {
-                self.walk_leaf(number, &page, walk, each)?;
-                walk.passed += share;
-                Ok(())
-            }
-            FLAG_BRANCH => {
-                let children = self.children(number, &page)?;
-                drop(page);
-                let share = share / children.len() as f64;
-                children
-                    .into_iter()
-                    .try_for_each(|child| self.walk_tree(child, depth + 1, share, walk, each))
-            }
-            _ => Err(self.damaged(number, "it is neither leaf nor branch")),
+        let (page, is_leaf) = self.page(number, walk)?;
+        if is_leaf {
+            self.walk_leaf(number, &page, walk, each)?;
+            walk.passed += share;
+            return Ok(());
         }
+        let children = self.children(number, &page)?;
+        drop(page);
+        let share = share / children.len() as f64;
+        children
+            .into_iter()
+            .try_for_each(|child| self.walk_tree(child, depth + 1, share, walk, each))
     }
 
-    /// Reads a page with its overflow pages.
-    fn page(&self, number: u64, walk: &mut WalkChecks) -> Result<Vec<u8>, EtcdFileError> {
+    /// Reads a page with its overflow pages. Also returns whether the page is a leaf.
+    fn page(&self, number: u64, walk: &mut WalkChecks) -> Result<(Vec<u8>, bool), EtcdFileError> {
         // The first two pages are meta pages.
         if !(2..self.pages).contains(&number) {
             return Err(self.damaged(number, "there is no such page"));
@@ -240,25 +263,36 @@ impl Bolt {
         let offset = number * self.page_bytes;
         let mut page = vec![0; self.page_bytes as usize];
         self.read(&mut page, offset)?;
-        if le64(&page, 0) != number {
-            let found = le64(&page, 0);
-            return Err(self.damaged(number, format!("its header has the number {found}")));
-        }
-        let page_count = u64::from(le32(&page, 12)) + 1;
-        if number + page_count > self.pages || page_count * self.page_bytes > RUN_BYTES_MAX {
-            return Err(self.damaged(number, "its overflow pages reach beyond the end of the file"));
-        }
+        let PageHeader { pages, is_leaf } = self.header(number, &page)?;
         // Includes the overflow pages. Otherwise a small file could contain many large pages.
-        if let Some(repeated) = (number..number + page_count).find(|page| !walk.visit(*page)) {
+        if let Some(repeated) = (number..number + pages).find(|page| !walk.visit(*page)) {
             return Err(self.damaged(repeated, "it is used twice"));
         }
-        page.resize((page_count * self.page_bytes) as usize, 0);
+        page.resize((pages * self.page_bytes) as usize, 0);
         self.read(&mut page[self.page_bytes as usize..], offset + self.page_bytes)?;
-        Ok(page)
+        Ok((page, is_leaf))
+    }
+
+    /// Checks the header of the page that must have this number.
+    pub(super) fn header(&self, number: u64, page: &[u8]) -> Result<PageHeader, EtcdFileError> {
+        let found = le64(page, 0);
+        if found != number {
+            return Err(self.damaged(number, format!("its header has the number {found}")));
+        }
+        let pages = u64::from(le32(page, 12)) + 1;
+        if number + pages > self.pages || pages * self.page_bytes > RUN_BYTES_MAX {
+            return Err(self.damaged(number, "its overflow pages reach beyond the end of the file"));
+        }
+        match le16(page, 8) & (FLAG_BRANCH | FLAG_LEAF) {
+            kind @ (FLAG_BRANCH | FLAG_LEAF) => {
+                Ok(PageHeader { pages, is_leaf: kind == FLAG_LEAF })
+            }
+            _ => Err(self.damaged(number, "it is neither leaf nor branch")),
+        }
     }
 
     fn read(&self, buffer: &mut [u8], offset: u64) -> Result<(), EtcdFileError> {
-        let read = self.file.read_exact_at(buffer, offset);
+        let read = self.file.read_at(buffer, offset);
         read.map_err(|error| EtcdFileError::io("read", &self.path, error))
     }
 
@@ -270,7 +304,40 @@ impl Bolt {
         Ok((0..count).map(|index| le64(page, PAGE_HEADER + index * ELEMENT + 8)).collect())
     }
 
-    fn walk_leaf(
+    /// The key of the first pair of a leaf.
+    pub(super) fn first_key(leaf: &[u8]) -> Option<&[u8]> {
+        let field = |at: usize| le32(leaf, PAGE_HEADER + at) as usize;
+        leaf.get(PAGE_HEADER + field(4)..)?.get(..field(8)).filter(|_| le16(leaf, 10) > 0)
+    }
+
+    /// Returns the pages below `end` that the tree of a bucket leads to, in key order, without
+    /// reading them. Fails if any other leaf of the bucket has a pair.
+    pub(super) fn pages_before(
+        &self,
+        bucket: &BucketLocation,
+        end: u64,
+    ) -> Result<Vec<u64>, EtcdFileError> {
+        let BucketLocation::Tree(root) = bucket else {
+            return Err(self.damaged(self.root, "the bucket is inline"));
+        };
+        let mut walk = WalkChecks::new(self.pages);
+        let mut found = Vec::new();
+        let mut unvisited = vec![*root];
+        while let Some(number) = unvisited.pop() {
+            if number < end {
+                found.push(number);
+                continue;
+            }
+            match self.page(number, &mut walk)? {
+                (page, false) => unvisited.extend(self.children(number, &page)?.into_iter().rev()),
+                (page, true) if le16(&page, 10) == 0 => {}
+                _ => return Err(self.damaged(number, "it is out of place")),
+            }
+        }
+        Ok(found)
+    }
+
+    pub(super) fn walk_leaf(
         &self,
         number: u64,
         page: &[u8],
@@ -315,13 +382,17 @@ fn foreign(path: &Path, reason: &str) -> EtcdFileError {
 
 /// The valid meta page with the higher transaction id. A crash can damage only the one that was
 /// being written.
-fn newest_meta(path: &Path, file: &File, file_bytes: u64) -> Result<MetaPage, EtcdFileError> {
+fn newest_meta(
+    path: &Path,
+    file: &dyn PageSource,
+    file_bytes: u64,
+) -> Result<MetaPage, EtcdFileError> {
     let at = |offset: u64| -> Result<Option<MetaPage>, EtcdFileError> {
         let mut bytes = [0; PAGE_HEADER + META];
         if offset + bytes.len() as u64 > file_bytes {
             return Ok(None);
         }
-        let read = file.read_exact_at(&mut bytes, offset);
+        let read = file.read_at(&mut bytes, offset);
         read.map_err(|error| EtcdFileError::io("read", path, error))?;
         Ok(parse_meta(&bytes[PAGE_HEADER..]))
     };

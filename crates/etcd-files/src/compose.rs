@@ -14,6 +14,9 @@ use super::EtcdFileError;
 use super::metadata::DatabaseMetadata;
 use super::snapshot::{Buckets, FIRST_PAGE, PAGE, RowPages};
 
+/// The size of one write to the file. Unit: bytes.
+const WRITE_BYTES: usize = 256 << 10;
+
 /// A snapshot file that is being written.
 pub struct SnapshotWriter {
     path: PathBuf,
@@ -34,7 +37,7 @@ impl SnapshotWriter {
         let rows = SeekFrom::Start(FIRST_PAGE * PAGE as u64);
         file.seek(rows).map_err(|error| EtcdFileError::io("write", path, error))?;
         let path = path.to_owned();
-        let file = BufWriter::new(file);
+        let file = BufWriter::with_capacity(WRITE_BYTES, file);
         Ok(Self { path, file, pages: RowPages::default(), last: RevisionKey::default() })
     }
 
@@ -114,7 +117,8 @@ mod tests {
     use kelson_api::Message;
     use kelson_api::mvccpb::KeyValue;
 
-    use super::super::database::{Compactions, Database, DigestCheck, check_digest};
+    use super::super::database::{Compactions, Database};
+    use super::super::digest::{DigestCheck, check_digest};
     use super::*;
     use kelson_storage::LeaseRow;
 

@@ -2,31 +2,31 @@
 //! `snapshot status` prints, and the hash of the key space. This module never writes to the
 //! database.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
-use std::io::{self, Read};
 use std::path::Path;
+use std::sync::mpsc::{Receiver, SyncSender};
 use std::time::Duration;
 
-use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use kelson_storage::Access;
-use kelson_storage::hooks::{Timeout, append_row, is_hashed, parse_revision, parse_row};
-use kelson_storage::{HashKv, LogId, RevisionKey, Row};
+use kelson_storage::hooks::{Timeout, parse_revision, parse_row};
+use kelson_storage::{HashKv, LogId, RevisionKey, Row, pipeline};
 use rustix::fs::flock;
 
 use super::EtcdFileError;
 use super::bolt::{Bolt, BucketLocation};
+use super::digest::has_digest;
+use super::key_hash::KeyHash;
 use crate::last_writer::has_current_member;
 
-/// Length of the digest at the end of a snapshot file.
-const DIGEST_LEN: u64 = 32;
-/// etcd's tools assume a digest if the file length divided by this number leaves a remainder of
-/// `DIGEST_LEN`.
-const SECTOR: u64 = 512;
 /// Limit for indexes, terms and auth revisions in a file. No store reaches it, and later increments
 /// cannot overflow.
 pub(super) const COUNT_MAX: u64 = u64::MAX / 4;
+
+/// The rows that are read ahead: this many batches, each of about `BATCH_BYTES`.
+const BATCHES_AHEAD: usize = 4;
+const BATCH_BYTES: usize = 256 << 10;
 
 /// How long to wait for another process to release the file.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -55,22 +55,6 @@ pub struct DatabaseStatus {
     pub version: String,
 }
 
-/// Result of checking the digest at the end of a snapshot file.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum DigestCheck {
-    /// The digest matches the file.
-    Fits,
-    /// There is no digest: the file was copied from a data directory.
-    Missing,
-    /// The digest does not match: the file is not what was saved.
-    Differs {
-        /// The digest at the end of the file.
-        expected: [u8; 32],
-        /// The digest computed from the file.
-        found: [u8; 32],
-    },
-}
-
 /// The compactions recorded in the database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Compactions {
@@ -78,6 +62,13 @@ pub struct Compactions {
     pub scheduled: Option<i64>,
     /// Revision of the last completed compaction.
     pub finished: Option<i64>,
+}
+
+impl Compactions {
+    /// The revision up to which readers find the history compacted, or -1.
+    pub(super) fn in_force(self) -> i64 {
+        self.scheduled.max(self.finished).unwrap_or(-1)
+    }
 }
 
 /// A row as stored in the file.
@@ -89,37 +80,6 @@ pub(super) struct FileRow<'a> {
     pub(super) kv: &'a [u8],
     /// Estimated share of all rows that come before this one, from 0 to 1.
     pub(super) passed: f64,
-}
-
-/// Whether a file has the length of a saved snapshot, which no database of a member has.
-pub(super) fn has_digest(path: &Path) -> bool {
-    path.metadata().is_ok_and(|file| file.len() % SECTOR == DIGEST_LEN)
-}
-
-/// Checks the digest at the end of a snapshot file. Reads the whole file.
-///
-/// # Errors
-/// The file cannot be read.
-pub fn check_digest(path: &Path) -> Result<DigestCheck, EtcdFileError> {
-    let failed = |error| EtcdFileError::io("read", path, error);
-    let mut file = File::open(path).map_err(|error| EtcdFileError::io("open", path, error))?;
-    let bytes = file.metadata().map_err(failed)?.len();
-    if bytes % SECTOR != DIGEST_LEN {
-        return Ok(DigestCheck::Missing);
-    }
-    let mut hash = Context::new(&SHA256);
-    let mut left = bytes - DIGEST_LEN;
-    let mut buffer = vec![0; 1 << 20];
-    while left > 0 {
-        let wanted = usize::try_from(left).unwrap_or(buffer.len()).min(buffer.len());
-        file.read_exact(&mut buffer[..wanted]).map_err(failed)?;
-        hash.update(&buffer[..wanted]);
-        left -= wanted as u64;
-    }
-    let mut expected = [0; DIGEST_LEN as usize];
-    file.read_exact(&mut expected).map_err(failed)?;
-    let found: [u8; 32] = hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes");
-    Ok(if found == expected { DigestCheck::Fits } else { DigestCheck::Differs { expected, found } })
 }
 
 impl Database {
@@ -189,7 +149,10 @@ impl Database {
     }
 
     pub(super) fn read(path: &Path, file: File) -> Result<Self, EtcdFileError> {
-        let bolt = Bolt::open(path, file)?;
+        Self::on(Bolt::open(path, file)?)
+    }
+
+    pub(super) fn on(bolt: Bolt) -> Result<Self, EtcdFileError> {
         let buckets = bolt.buckets()?;
         Ok(Self { bolt, buckets })
     }
@@ -252,26 +215,39 @@ impl Database {
         if is_found { Ok(true) } else { read.map(|()| false) }
     }
 
-    /// Calls `each` for all rows in revision order.
+    /// Calls `each` for all rows in revision order. Another thread reads ahead.
     ///
     /// # Errors
     /// The file is damaged, or an error of `each`.
     pub fn for_each_row<E: From<EtcdFileError>>(
         &self,
-        mut each: impl FnMut(Row) -> Result<(), E>,
+        each: impl FnMut(Row) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut failure = None;
-        let read = self.rows(|row| {
-            let FileRow { key, tombstone, kv, .. } = row;
-            each(Row { key, tombstone, kv: Bytes::copy_from_slice(kv) }).map_err(|error| {
-                failure = Some(error);
-                EtcdFileError::Unanswerable("the rows are not wanted")
-            })
+        let consume =
+            |batches: Receiver<Vec<Row>>| batches.into_iter().flatten().try_for_each(each);
+        let ended = pipeline("row-reader", BATCHES_AHEAD, |to| self.send_rows(&to), consume);
+        let (read, consumed) =
+            ended.map_err(|error| EtcdFileError::io("read", self.path(), error))?;
+        consumed?;
+        Ok(read?)
+    }
+
+    /// Sends all rows in batches. Ends early if nobody receives them.
+    fn send_rows(&self, batches: &SyncSender<Vec<Row>>) -> Result<(), EtcdFileError> {
+        let unwanted = |_| EtcdFileError::Unanswerable("the rows are not wanted");
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let read = self.rows(|FileRow { key, tombstone, kv, .. }| {
+            batch.push(Row { key, tombstone, kv: Bytes::copy_from_slice(kv) });
+            bytes += size_of::<Row>() + kv.len();
+            if bytes >= BATCH_BYTES {
+                bytes = 0;
+                batches.send(std::mem::take(&mut batch)).map_err(unwanted)?;
+            }
+            Ok(())
         });
-        match failure {
-            Some(error) => Err(error),
-            None => Ok(read?),
-        }
+        batches.send(batch).map_err(unwanted)?;
+        read
     }
 
     /// Computes the summary. Reads the whole file, and keeps every key that is not deleted in
@@ -329,73 +305,17 @@ impl Database {
     /// # Errors
     /// The file is damaged, or the revision is compacted or in the future.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, EtcdFileError> {
-        self.hash_kv_in_steps(revision, &mut |_| Ok(()))
+        let mut hash = KeyHash::new(revision, self.applied_and_compactions()?.1.in_force());
+        self.rows(|row| {
+            hash.add(row.key, row.tombstone, row.kv).ok_or_else(|| self.bad_row(row.key))
+        })?;
+        hash.finish()
     }
 
-    /// Like [`Database::hash_kv`]. Calls `after_read` with the number of bytes after each row, so
-    /// that the caller can pause or stop.
-    ///
-    /// # Errors
-    /// As above, or an error of `after_read`.
-    pub fn hash_kv_in_steps(
-        &self,
-        revision: i64,
-        after_read: &mut dyn FnMut(u64) -> io::Result<()>,
-    ) -> Result<HashKv, EtcdFileError> {
-        let mut after_row = |row: &FileRow<'_>| {
-            let read = after_read(row.kv.len() as u64);
-            read.map_err(|error| EtcdFileError::io("read", self.path(), error))
-        };
-        let Compactions { scheduled, finished } = self.applied_and_compactions()?.1;
-        let compacted = scheduled.max(finished).unwrap_or(-1);
-        let mut newest = compacted.max(1);
-        self.rows(|row| {
-            newest = newest.max(row.key.main);
-            after_row(&row)
-        })?;
-        let revision = if revision == 0 { newest } else { revision };
-        if revision > newest {
-            return Err(EtcdFileError::Unanswerable(
-                "mvcc: required revision is a future revision",
-            ));
-        }
-        if revision < compacted {
-            return Err(EtcdFileError::Unanswerable("mvcc: required revision has been compacted"));
-        }
-        let visible_rows = self.visible_rows(revision, &mut after_row)?;
-        let mut hash = crc32c::crc32c(b"key");
-        self.rows(|row| {
-            let is_kept = || visible_rows.is_empty() || visible_rows.contains(&row.key);
-            if row.key.main <= revision && is_hashed(row.key, row.tombstone, compacted, is_kept) {
-                hash = append_row(hash, row.key, row.tombstone, row.kv);
-            }
-            after_row(&row)
-        })?;
-        Ok(HashKv { hash, hash_revision: revision, compact_revision: compacted })
-    }
-
-    /// Revision keys of the rows that readers at a revision see.
-    fn visible_rows(
-        &self,
-        revision: i64,
-        after_row: &mut dyn FnMut(&FileRow<'_>) -> Result<(), EtcdFileError>,
-    ) -> Result<HashSet<RevisionKey>, EtcdFileError> {
-        let mut newest: HashMap<Vec<u8>, RevisionKey> = HashMap::new();
-        self.rows(|row| {
-            if row.key.main > revision {
-                return Ok(());
-            }
-            // The row written by `--bump-revision` counts as a row with an empty key, as in etcd.
-            let parsed = parse_row(row.kv).ok_or_else(|| self.bad_row(row.key))?;
-            let key = &row.kv[parsed.key];
-            if row.tombstone {
-                newest.remove(key);
-            } else {
-                newest.insert(key.to_vec(), row.key);
-            }
-            after_row(&row)
-        })?;
-        Ok(newest.into_values().collect())
+    /// See [`Bolt::pages_before`].
+    pub(super) fn row_leaves_before(&self, end: u64) -> Result<Vec<u64>, EtcdFileError> {
+        let rows = self.buckets.get(b"key".as_slice());
+        rows.map_or(Ok(Vec::new()), |rows| self.bolt.pages_before(rows, end))
     }
 
     pub(super) fn bad_row(&self, key: RevisionKey) -> EtcdFileError {

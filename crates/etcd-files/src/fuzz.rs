@@ -16,10 +16,12 @@ use kelson_storage::hooks::revision_bytes;
 use kelson_storage::log::DurableIndex;
 use kelson_storage::{DataDir, Options, RevisionKey, open};
 
-use super::database::{Database, DigestCheck, check_digest};
+use super::database::Database;
+use super::digest::{DigestCheck, check_digest};
 use super::import::{ImportPlan, import};
 use super::requests::RequestTranslator;
 use super::snapshot::file_of;
+use super::streamed::StreamedSnapshot;
 use super::{bolt, wal};
 
 /// Buckets that a file may have: those of etcd, and one unknown bucket.
@@ -51,6 +53,8 @@ pub fn restore(data: &[u8], dir: &Path) {
     let digest = digest(&SHA256, &file);
     file.extend_from_slice(digest.as_ref());
     let path = dir.join("snapshot.db");
+    let mut streamed = StreamedSnapshot::new(&path, 0, -1);
+    let _ = streamed.add(&file).and_then(|()| streamed.finish());
     if fs::write(&path, file).is_err() {
         return;
     }

@@ -4,26 +4,25 @@
 //! name.
 
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::SyncSender;
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::hooks::{
-    BACKUPS_MARK, BuildError, RESTORE_MARK, REVISION_MAX, RowReceiver, StateBuilder, Tables,
-    etcd_mark, is_possible,
+    BACKUPS_MARK, BuildError, RESTORE_MARK, REVISION_MAX, RowBatch, RowBatcher, RowReceiver,
+    StateBuilder, Tables, etcd_mark,
 };
 use kelson_storage::{
-    DataDir, Imported, LogId, OpenError, Reader, ReceivedState, Row, StoreMaintenance,
-    TransferError,
+    DataDir, Imported, LogId, OpenError, Reader, ReceivedState, StoreMaintenance, TransferError,
+    pipeline,
 };
 
 use super::EtcdFileError;
 use super::database::Database;
 use super::metadata::DatabaseMetadata;
 
-/// The rows that are read ahead: so many batches, each of about so many bytes.
-const BATCHES_AHEAD: usize = 8;
-const BATCH_BYTES: usize = 1 << 20;
+/// The number of batches that are read and compressed ahead, while the state waits for the disk.
+const BATCHES_AHEAD: usize = 3;
 
 /// Why a state could not be filled. The source is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -117,7 +116,9 @@ fn import_with(
 ) -> Result<Imported, ImportError> {
     let metadata = database.metadata()?;
     let mut builder = StateBuilder::begin(data_dir, plan.applied, progress)?;
-    let marker = each_row::<ImportError>(database, |row, passed| Ok(builder.add(row, passed)?))?;
+    let marker = each_batch::<ImportError>(database, builder.batcher(), |batch, passed| {
+        Ok(builder.add(batch, passed)?)
+    })?;
     let mut tables = tables(database.path(), metadata, plan, marker, &mut builder.done)?;
     tables.uuids.extend(mark_of_revision(builder.done.revision));
     Ok(builder.finish(&tables, marker)?)
@@ -137,9 +138,9 @@ pub fn receive_database(
     let metadata = database.metadata()?;
     let mut receiver = RowReceiver::begin(StoreMaintenance::of(reader))?;
     let mut done = Imported::default();
-    let marker = each_row(database, |row, _| {
-        done.revision = row.key.main;
-        receiver.add(row)
+    let marker = each_batch(database, RowBatcher::default(), |batch, _| {
+        done.revision = done.revision.max(batch.revision);
+        receiver.add(batch)
     })?;
     let tables = tables(database.path(), metadata, plan, marker, &mut done);
     let mut tables = tables.map_err(|error| TransferError::Storage(error.to_string()))?;
@@ -153,51 +154,50 @@ impl From<EtcdFileError> for TransferError {
     }
 }
 
-/// Checks each row, and gives it to `take` with the share of the file that has been read. Another thread reads
-/// ahead while `take` waits for the disk. Returns the revision of the marker of `--bump-revision`, which is no
-/// row; 0 = there is none.
-fn each_row<E: From<EtcdFileError>>(
+/// Passes all rows to `take` in batches, each with the share of the file that has been read. Another thread reads,
+/// checks and compresses the rows. Returns the revision of the marker of `--bump-revision`, which is not a row, or 0
+/// if there is no marker.
+fn each_batch<E: From<EtcdFileError>>(
     database: &Database,
-    mut take: impl FnMut(&Row, f64) -> Result<(), E>,
+    batcher: RowBatcher,
+    mut take: impl FnMut(RowBatch, f64) -> Result<(), E>,
 ) -> Result<i64, E> {
-    std::thread::scope(|threads| {
-        let (sender, batches) = sync_channel(BATCHES_AHEAD);
-        let reader = std::thread::Builder::new().name("import-reader".into());
-        let reader = reader.spawn_scoped(threads, move || read_rows(database, &sender));
-        let reader = reader.map_err(|error| EtcdFileError::io("read", database.path(), error))?;
-        batches.into_iter().flatten().try_for_each(|(row, passed)| take(&row, passed))?;
-        Ok(reader.join().expect("reading does not panic")?)
-    })
+    let ended = pipeline(
+        "import-reader",
+        BATCHES_AHEAD,
+        |batches| read_rows(database, batcher, &batches),
+        |batches| batches.into_iter().try_for_each(|(batch, passed)| take(batch, passed)),
+    );
+    let (marker, taken) =
+        ended.map_err(|error| EtcdFileError::io("read", database.path(), error))?;
+    taken?;
+    Ok(marker?)
 }
 
-/// The thread of [`each_row`] that reads. It ends early if nobody receives the batches.
+/// The thread of [`each_batch`] that reads. It ends early if nobody receives the batches.
 fn read_rows(
     database: &Database,
-    batches: &SyncSender<Vec<(Row, f64)>>,
+    mut batcher: RowBatcher,
+    batches: &SyncSender<(RowBatch, f64)>,
 ) -> Result<i64, EtcdFileError> {
-    let unwanted = |_| EtcdFileError::Unanswerable("the state cannot be written");
+    let send = |batcher: &mut RowBatcher, passed| {
+        let batch =
+            batcher.take().map_err(|it| EtcdFileError::io("compress", database.path(), it))?;
+        let sent = batches.send((batch, passed));
+        sent.map_err(|_| EtcdFileError::Unanswerable("the state cannot be written"))
+    };
     let mut marker = 0;
-    let mut batch = Vec::new();
-    let mut bytes = 0;
-    database.rows(|found| {
-        if found.kv.is_empty() && !found.tombstone {
-            marker = found.key.main;
-            return Ok(());
-        }
-        let kv = Bytes::copy_from_slice(found.kv);
-        let row = Row { key: found.key, tombstone: found.tombstone, kv };
-        if !is_possible(&row) {
+    database.rows(|row| {
+        if row.kv.is_empty() && !row.tombstone {
+            marker = row.key.main;
+        } else if !batcher.add(row.key, row.tombstone, row.kv) {
             return Err(database.bad_row(row.key));
-        }
-        bytes += size_of::<Row>() + row.kv.len();
-        batch.push((row, found.passed));
-        if bytes >= BATCH_BYTES {
-            bytes = 0;
-            batches.send(std::mem::take(&mut batch)).map_err(unwanted)?;
+        } else if batcher.is_full() {
+            send(&mut batcher, row.passed)?;
         }
         Ok(())
     })?;
-    batches.send(batch).map_err(unwanted)?;
+    send(&mut batcher, 1.0)?;
     Ok(marker)
 }
 

@@ -11,10 +11,13 @@
 //! - `bolt`: reads the pages and buckets of a database.
 //! - `snapshot`: writes a database file from a view of the state.
 //! - `stand_in`: the placeholder `snap/db` of a rollback window, which no tool can restore.
+//! - `digest`: checks the SHA-256 at the end of a snapshot file.
+//! - `key_hash`: computes etcd's hash of the key space from rows.
 //! - `database`: reads the rows of a database, and computes etcd's hashes of them.
 //! - `metadata`: reads the other buckets of a database.
 //! - `release`: the supported releases of etcd.
 //! - `compose`: writes a snapshot file from rows of several sources.
+//! - `streamed`: checks a snapshot file while its bytes pass.
 //! - `keys_memory`: how much memory Kelson needs for the keys of a database.
 //! - `quota`: whether the data fit into etcd's quota.
 //! - `notes`: local records about a member's migration from etcd and back.
@@ -36,11 +39,13 @@
 mod bolt;
 mod compose;
 mod database;
+mod digest;
 mod error;
 mod export;
 mod fuzz;
 mod hand_back;
 mod import;
+mod key_hash;
 mod keys_memory;
 mod last_writer;
 mod metadata;
@@ -55,6 +60,7 @@ mod release;
 mod requests;
 mod snapshot;
 mod stand_in;
+mod streamed;
 mod takeover;
 mod target;
 mod v2_keys;
@@ -63,7 +69,8 @@ mod wal;
 mod window;
 
 pub use compose::SnapshotWriter;
-pub use database::{Compactions, Database, DatabaseStatus, DigestCheck, check_digest};
+pub use database::{Compactions, Database, DatabaseStatus};
+pub use digest::{DigestCheck, DigestChecker, check_digest, has_digest};
 pub use error::{EtcdFileError, TranslateError};
 pub use export::{EXPORT_PART_DIR, EtcdVersion, NewClusterSpec, export};
 #[doc(hidden)]
@@ -81,6 +88,7 @@ pub use record::{CONF_CHANGE, ConfState, RaftEntry, RaftSnapshot, SnapshotMetada
 pub use release::Release;
 pub use requests::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator};
 pub use snapshot::{SnapshotFile, database_hash, storage_version};
+pub use streamed::StreamedSnapshot;
 pub use takeover::Takeover;
 pub use target::{ImportTarget, is_etcd_dir};
 pub use v2_keys::{V2_KEYS_ADVICE, v2_keys, v2_keys_in};

@@ -9,7 +9,8 @@ use kelson_storage::hooks::{
 };
 use kelson_storage::{Access, OpenError, Owner};
 
-use super::database::{Database, has_digest};
+use super::database::Database;
+use super::digest::has_digest;
 use super::outside_log::OutsideLog;
 use super::target::kept;
 use super::window::{WindowFiles, find_log};

@@ -20,18 +20,19 @@ pub use crate::backend::exchange::{exchange, is_fixed};
 pub use crate::backend::keys::{
     Tables, decode_lease, encode_lease, parse_revision, revision_bytes,
 };
+pub use crate::backend::measured::{MeasuredRow, append_row};
+pub use crate::base::crc::join_checksums;
 pub use crate::base::row::{key_value_of, parse as parse_row};
 pub use crate::base::timeout::Timeout;
 pub use crate::base::types::{BACKUPS_MARK, RESTORE_MARK, REVISION_MAX, WINDOW_END, etcd_mark};
 use crate::base::types::{Fatal, WINDOW_END_MARK};
-pub use crate::build::{BuildError, RowReceiver, StateBuilder, is_possible};
+pub use crate::build::{BuildError, RowBatch, RowBatcher, RowReceiver, StateBuilder};
 pub use crate::mvcc::apply::TTL_MAX;
 use crate::mvcc::auth::check::{check_command, check_keys};
 pub use crate::mvcc::hash::is_hashed;
 pub use crate::mvcc::index::history_memory;
 pub use crate::mvcc::lease::{KEY_SET_BYTES, LEASE_BYTES, key_memory};
 use crate::mvcc::marker;
-pub use crate::mvcc::measured::{MeasuredRow, append_row};
 use crate::mvcc::reader::Reader;
 pub use crate::mvcc::view::{StateView, ViewRows, next_revision_key};
 

@@ -43,6 +43,7 @@ pub use base::error::{OpenError, is_bad_block};
 pub use base::failpoint;
 pub use base::handle::open_value_files_max;
 pub use base::options::Options;
+pub use base::pipeline::pipeline;
 pub use base::sync_delay::SYNC_DELAY_VARIABLE;
 pub use base::times::{DurationHistogram, StoreTimes, first_range_of, logged_range};
 pub use base::types::{

@@ -74,7 +74,7 @@ impl FoundState {
     pub fn read(member_dir: &Path, options: &Options, depth: Depth) -> Result<Self, OpenError> {
         let state_dir = state_dir(member_dir, options);
         let values = if depth == Depth::Keys { Values::Skip } else { Values::Read };
-        let mut loader = Loader::new(options.index_bytes());
+        let mut loader = Loader::new(options.index_bytes(), options.keys_bytes);
         Ok(match recover::find(&state_dir, values, RowRun::new, |_, run| loader.add(run))? {
             Found::Absent => Self::Absent,
             Found::Sound(opened) => {
@@ -140,7 +140,12 @@ impl SoundState {
     pub fn create(member_dir: &Path, options: &Options) -> Result<Self, OpenError> {
         let state_dir = state_dir(member_dir, options);
         let opened = recover::create_empty(&state_dir)?;
-        Ok(Self::of(state_dir, options, opened, Loader::new(options.index_bytes())))
+        Ok(Self::of(
+            state_dir,
+            options,
+            opened,
+            Loader::new(options.index_bytes(), options.keys_bytes),
+        ))
     }
 
     fn of(

@@ -250,7 +250,6 @@ impl Cluster {
             now: &clock,
         };
         let saved = self.shipper.as_ref().map(Shipper::saved);
-        let work_dir = &self.disk.dir;
         let cycle = BackupCycle {
             folder: repository,
             member,
@@ -258,7 +257,6 @@ impl Cluster {
             saves_changes: true,
             lowers_protection: false,
             saved,
-            work_dir,
             is_recent: &|_| !is_due,
         };
         let seen = cycle.run(&mut |_| {

@@ -36,7 +36,7 @@ pub(super) fn command() -> Command {
         .about(
             "Reads a backup and the changes of its timeline, and compares it with what the cluster had.",
         )
-        .args([work_dir(), write_out()]);
+        .args([work_dir().help("has no effect, because this command writes no file"), write_out()]);
     let restore = Command::new("restore").about(SHORT).long_about(RESTORE).arg(
         Arg::new("keep-revisions")
             .long("keep-revisions")

@@ -184,9 +184,7 @@ fn check_newest(repository: &Repository, timeline: &str) -> Result<(), String> {
         );
         return Ok(());
     }
-    let dir =
-        Scratch::within(&std::env::temp_dir()).map_err(|error| format!("{error}: set TMPDIR"))?;
-    kelson_backup::verify(repository, &record, &dir.path().join("backup"), &mut |_| Ok(()))
+    kelson_backup::verify(repository, &record, &mut |_| Ok(()))
         .map_err(|error| format!("{error}; the older backups stay"))
 }
 

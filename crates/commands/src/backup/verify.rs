@@ -6,7 +6,7 @@ use kelson_backup::{Repository, UtcTime};
 use serde::Serialize;
 
 use super::point::age;
-use super::{catalog, scratch, target, wants_json, work_dir};
+use super::{catalog, target, wants_json};
 use crate::common::print::out;
 use crate::common::progress::report_io;
 use crate::common::progress::{Progress, Unit};
@@ -75,15 +75,13 @@ fn check(
         cluster: record.cluster_id.clone(),
         timeline: backup.history.clone(),
     });
-    let scratch = scratch(&work_dir(repository, matches))?;
     let mut progress = Progress::new("checking the backup", Unit::Bytes);
     let mut done = 0;
-    let verified =
-        kelson_backup::verify(repository, record, &scratch.path().join("backup"), &mut |bytes| {
-            done += bytes;
-            progress.set(done, 0);
-            Ok(())
-        });
+    let verified = kelson_backup::verify(repository, record, &mut |bytes| {
+        done += bytes;
+        progress.set(done, 0);
+        Ok(())
+    });
     drop(progress);
     verified.map_err(|error| error.to_string())?;
     let own = || catalog.backups_of(&backup.history).map(|backup| &backup.found);

@@ -10,7 +10,7 @@ use clap::{Arg, Command, value_parser};
 use kelson_api::etcdserverpb::SnapshotRequest;
 use kelson_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson_client::{CallError, Client, raw_status_text};
-use kelson_etcd_files::{DigestCheck, check_digest};
+use kelson_etcd_files::{DigestCheck, DigestChecker};
 use tonic::Status;
 
 use super::args::{command, group};
@@ -19,10 +19,6 @@ use crate::common::failure::{BAD_ARGUMENTS, Failure, INTERRUPTED};
 use crate::common::interrupt::Unfinished;
 use crate::common::progress::{Progress, Unit};
 use crate::common::room::Room;
-
-/// Size of the checksum at the end, and of the blocks before it. Source: etcd's Go client.
-const CHECKSUM_BYTES: u64 = 32;
-const BLOCK_BYTES: u64 = 512;
 
 pub(super) fn commands() -> [Command; 1] {
     // `etcdutl` handles these two. They are here for the help and the completion.
@@ -99,19 +95,11 @@ pub(crate) async fn save(
         format!("could not open {shown} (open {shown}: {})", go::system_error(&error))
     })?;
     let mut progress = Progress::new("saving", Unit::Bytes);
-    let (file, size, version) = receive(client, file, &mut progress, room).await?;
-    if size % BLOCK_BYTES != CHECKSUM_BYTES {
-        return Err(format!("sha256 checksum not found [bytes: {size}]"));
-    }
+    let (file, version) = receive(client, file, &mut progress, room).await?;
     file.sync_all().map_err(|error| format!("could not fsync snapshot: {error}"))?;
     drop(file);
-    match check_digest(part).map_err(|error| error.to_string())? {
-        DigestCheck::Differs { .. } => {
-            return Err("the snapshot was damaged on its way: its sha256 differs".to_owned());
-        }
-        _ => std::fs::rename(part, path)
-            .map_err(|error| format!("could not rename {shown} to {} ({error})", path.display()))?,
-    }
+    std::fs::rename(part, path)
+        .map_err(|error| format!("could not rename {shown} to {} ({error})", path.display()))?;
     // Without this, the new name may be lost in a power cut.
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let synced = match File::open(directory.unwrap_or(Path::new("."))) {
@@ -126,13 +114,13 @@ pub(crate) async fn save(
     Ok(version)
 }
 
-/// Returns the file, its size and the version of the server.
+/// Writes the snapshot and checks its digest. Returns the file and the version of the server.
 async fn receive(
     client: &Client,
     file: File,
     progress: &mut Progress,
     mut room: Option<&mut Room>,
-) -> Result<(File, u64, String), String> {
+) -> Result<(File, String), String> {
     // Here, etcdctl does not shorten the errors of the server.
     let text = |status: Status| raw_status_text(status.code(), status.message());
     let mut maintenance = MaintenanceClient::new(client.connected().await)
@@ -140,11 +128,13 @@ async fn receive(
     let mut parts = maintenance.snapshot(SnapshotRequest {}).await.map_err(text)?.into_inner();
     let mut file = BufWriter::new(file);
     let mut size = 0;
+    let mut digest = DigestChecker::default();
     let mut version = String::new();
     let failed = |error| format!("could not write snapshot: {error}");
     while let Some(part) = parts.message().await.map_err(text)? {
         room.iter_mut().try_for_each(|room| room.take(part.blob.len() as u64)).map_err(failed)?;
         file.write_all(&part.blob).map_err(failed)?;
+        digest.add(&part.blob);
         size += part.blob.len() as u64;
         progress.set(size, size + part.remaining_bytes);
         if version.is_empty() {
@@ -152,5 +142,11 @@ async fn receive(
         }
     }
     let file = file.into_inner().map_err(|error| failed(error.into_error()))?;
-    Ok((file, size, version))
+    match digest.finish() {
+        DigestCheck::Fits => Ok((file, version)),
+        DigestCheck::Missing => Err(format!("sha256 checksum not found [bytes: {size}]")),
+        DigestCheck::Differs { .. } => {
+            Err("the snapshot was damaged on its way: its sha256 differs".to_owned())
+        }
+    }
 }

@@ -51,7 +51,7 @@ impl FileLayout {
     ) -> Result<Self, E> {
         let mut leaves = Vec::new();
         let mut open = OpenLeaf::default();
-        rows.try_for_each(|rows| {
+        rows.measure(|rows| {
             for row in rows {
                 let bytes = row_bytes(row.tombstone, row.len);
                 if !open.fits(bytes) {

@@ -37,7 +37,8 @@ impl SnapshotFile {
     }
 
     /// As [`Self::of`], with the hash of its key space and its position. Calls `after_read` with the number of
-    /// bytes after each step of the first pass, so that the caller can pause or stop. Blocking.
+    /// bytes after each step of the first pass, so that the caller can pause or stop. The first pass takes the
+    /// hash from stored checksums, and the second pass verifies each value against those. Blocking.
     ///
     /// # Errors
     /// An error of `after_read`, or the store was shut down.
@@ -86,7 +87,7 @@ pub fn database_hash(reader: &Reader) -> Result<u32, Fatal> {
     for (name, pairs) in &Buckets::new(&view.tables).0 {
         hash = crc32c::crc32c_append(hash, name.as_bytes());
         if *name == KEY_BUCKET {
-            view.rows.for_each(|rows| rows.iter().for_each(|row| hash = row.append_to(hash)))?;
+            view.rows.verify(|rows| rows.iter().for_each(|row| hash = row.append_to(hash)))?;
         }
         for (key, value) in pairs.iter().filter(|(key, _)| !is_left_out_of_hash(name, key)) {
             hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, key), value);

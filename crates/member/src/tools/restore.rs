@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use kelson_api::etcdserverpb::Member;
 use kelson_etcd_files::{
     Database, DigestCheck, EtcdFileError, ImportError, ImportPlan, ImportTarget, Release,
-    check_digest, import_restored, is_etcd_dir,
+    check_digest, has_digest, import_restored, is_etcd_dir,
 };
 use kelson_migration::{SeedError, seed};
 use kelson_raft::internals::{Vote, codec};
@@ -129,8 +129,8 @@ pub enum RestoreError {
 }
 
 /// Restores one member. `decompress` gets a directory for its file, which is removed in the end, and returns the
-/// path of the snapshot. `survey` reads the snapshot beside the check of its digest. If that fits, `decide` gets the
-/// directory and the findings, and decides how the cluster begins. `progress` is called at intervals with what
+/// path of the snapshot. `survey` reads the snapshot. `decide` gets the directory and the findings, and decides how
+/// the cluster begins. Another thread checks the digest meanwhile, so both may see a damaged file. `progress` is called at intervals with what
 /// is done so far. Blocks.
 ///
 /// # Errors
@@ -164,36 +164,38 @@ pub fn restore<Findings>(
         return Err(in_use.into());
     }
     let snapshot = decompress(target.part_dir())?;
-    let open = || -> Result<_, RestoreError> {
+    let membership = seed::membership(&members)?;
+    // One entry per member, as if each had been added by a log entry.
+    let applied = LogId { term: FIRST_TERM, index: members.len() as u64 };
+    if !request.skip_hash_check && snapshot.is_file() && !has_digest(&snapshot) {
+        return Err(RestoreError::NoDigest);
+    }
+    let import = || -> Result<_, RestoreError> {
         let database = Database::open(&snapshot)?;
         // A restore takes neither the log nor the members, in which older releases differ.
         if database.release()? > Some(Release::NEWEST) {
             database.check_release()?;
         }
-        let findings = survey(&database)?;
-        Ok((database, findings))
+        let Beginning { revisions, expects_backups } =
+            decide(target.part_dir(), survey(&database)?)?;
+        let plan = ImportPlan {
+            applied,
+            membership: codec::encode_membership(&membership),
+            members: members.into_values().collect(),
+            raise: if let Revisions::Bump(by) = revisions { Some(by) } else { None },
+            expects_backups,
+            ..ImportPlan::default()
+        };
+        Ok((import_restored(&database, target.dir()?, &plan, progress)?, revisions))
     };
-    let (checked, opened) = std::thread::scope(|threads| {
+    let (checked, imported) = std::thread::scope(|threads| {
         let hashing = (!request.skip_hash_check).then(|| threads.spawn(|| check(&snapshot)));
-        let opened = open();
-        (hashing.map(|thread| thread.join().expect("hashing does not panic")), opened)
+        let imported = import();
+        (hashing.map(|thread| thread.join().expect("hashing does not panic")), imported)
     });
     // A wrong digest explains any other error.
     checked.transpose()?;
-    let (database, findings) = opened?;
-    let Beginning { revisions, expects_backups } = decide(target.part_dir(), findings)?;
-    let membership = seed::membership(&members)?;
-    // One entry per member, as if each had been added by a log entry.
-    let applied = LogId { term: FIRST_TERM, index: members.len() as u64 };
-    let plan = ImportPlan {
-        applied,
-        membership: codec::encode_membership(&membership),
-        members: members.into_values().collect(),
-        raise: if let Revisions::Bump(by) = revisions { Some(by) } else { None },
-        expects_backups,
-        ..ImportPlan::default()
-    };
-    let imported = import_restored(&database, target.dir()?, &plan, progress)?;
+    let (imported, revisions) = imported?;
     if let Revisions::RaiseAbove(floor) = revisions {
         PendingRaise { after: applied.index, floor }.write(target.dir()?.member_dir())?;
     }

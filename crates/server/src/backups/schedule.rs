@@ -411,7 +411,6 @@ impl Scheduler {
         lowers_protection: bool,
     ) -> Result<CycleOutcome, BackupError> {
         let repository = &self.schedule.repository()?;
-        let work_dir = repository.backend().plain_folder().unwrap_or(&self.schedule.data_dir);
         let is_recent = &|time: UtcTime| {
             let is_recent = !is_ordered && !self.rest(time).is_zero();
             if !is_recent && time.since(UtcTime::now()) > CLOCKS_DIFFER {
@@ -419,7 +418,7 @@ impl Scheduler {
             }
             is_recent
         };
-        let mut pacer = Pacer::new(&self.state, work_dir);
+        let mut pacer = Pacer::new(&self.state, repository.backend().path());
         let keep = self.schedule.keep;
         as_member(&self.state.app, &self.current_timeline, |member| {
             BackupCycle {
@@ -429,7 +428,6 @@ impl Scheduler {
                 saves_changes: !self.schedule.lag.is_zero(),
                 lowers_protection,
                 saved,
-                work_dir,
                 is_recent,
             }
             .run(&mut |bytes| pacer.after(bytes))
@@ -473,9 +471,9 @@ struct Pacer<'a> {
 }
 
 impl<'a> Pacer<'a> {
-    fn new(state: &'a BackupState, work_dir: &Path) -> Self {
+    fn new(state: &'a BackupState, repository: &Path) -> Self {
         let app = &state.app;
-        let shares_disk = shares_disk(app, work_dir);
+        let shares_disk = shares_disk(app, repository);
         Self { state, throttle: BlockingThrottle::new(app.node.log()), bytes: 0, shares_disk }
     }
 

@@ -44,12 +44,11 @@ pub(super) async fn start(
     let mut notes = caller.call.notes();
     notes.response = Some(reservation);
     notes.pinned = Some(revision);
-    let chunks = SnapshotChunks::new(file.chunks, file.total_bytes, version);
     let mut lost = Box::pin(async move {
         let _timer = timer;
         leader_watch.lost().await;
     });
-    let mut messages = chunks.messages(blocking.clone());
+    let mut messages = messages(file.chunks, file.total_bytes, version, blocking.clone());
     let start = std::time::Instant::now();
     // tonic ends the stream at its first error.
     Ok(Box::pin(stream::poll_fn(move |context| match lost.as_mut().poll(context).is_ready() {
@@ -70,50 +69,33 @@ fn failure(error: impl ToString) -> Status {
     Status::unknown(error)
 }
 
-struct SnapshotChunks {
+/// Cuts the parts of a file into the blobs of the messages.
+struct Blobs {
     parts: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>,
-    /// The bytes of the current part of the file that are not in a chunk yet.
+    /// The bytes of the current part of the file that are not in a blob yet.
     pending: Bytes,
-    /// The running checksum of the file. `None` after the last message, which carries the checksum.
-    digest: Option<Context>,
-    left: u64,
-    version: String,
 }
 
-impl SnapshotChunks {
-    fn new(
-        parts: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
-        left: u64,
-        version: String,
-    ) -> Self {
-        Self {
-            parts: Box::new(parts.fuse()),
-            pending: Bytes::new(),
-            digest: Some(Context::new(&SHA256)),
-            left,
-            version,
-        }
-    }
-
-    fn messages(self, blocking: BlockingPool) -> SnapshotMessages {
-        let step = move |mut chunks: Self| {
+impl Blobs {
+    /// Reads the blobs in steps on the blocking pool.
+    fn read(self, blocking: BlockingPool) -> BoxStream<'static, Result<Bytes, Status>> {
+        let step = move |mut blobs: Self| {
             let blocking = blocking.clone();
             let read = move || {
-                let messages = std::iter::from_fn(|| chunks.next().transpose());
-                (Vec::from_iter(messages.take(STEP_CHUNKS)), chunks)
+                let next = std::iter::repeat_with(|| blobs.next_blob().map_err(failure));
+                let step = next.take_while(|blob| !blob.as_ref().is_ok_and(Bytes::is_empty));
+                (Vec::from_iter(step.take(STEP_CHUNKS)), blobs)
             };
             Job::spawn(async move { blocking.run(read).await })
         };
         let steps = stream::try_unfold((step(self), step), |(read, step)| async move {
-            let (messages, chunks) = read.await??;
-            Ok::<_, Status>(
-                (!messages.is_empty()).then(|| (stream::iter(messages), (step(chunks), step))),
-            )
+            let (read, blobs) = read.await??;
+            Ok::<_, Status>((!read.is_empty()).then(|| (stream::iter(read), (step(blobs), step))))
         });
         steps.try_flatten().boxed()
     }
 
-    /// The bytes of the next chunk. Only a chunk that spans parts is copied.
+    /// The bytes of the next chunk, which are empty at the end. Only a chunk that spans parts is copied.
     fn next_blob(&mut self) -> io::Result<Bytes> {
         if self.pending.len() >= CHUNK_BYTES {
             return Ok(self.pending.split_to(CHUNK_BYTES));
@@ -128,27 +110,40 @@ impl SnapshotChunks {
         }
         Ok(blob.freeze())
     }
+}
 
-    fn next(&mut self) -> Result<Option<SnapshotResponse>, Status> {
-        let Some(mut digest) = self.digest.take() else { return Ok(None) };
-        let mut blob = self.next_blob().map_err(failure)?;
-        let left = self.left.checked_sub(blob.len() as u64);
-        self.left = left.ok_or_else(|| failure("snapshot is longer than announced"))?;
-        if !blob.is_empty() {
-            digest.update(&blob);
-            self.digest = Some(digest);
-        } else if self.left == 0 {
-            blob = Bytes::copy_from_slice(digest.finish().as_ref());
-        } else {
-            return Err(failure("snapshot is shorter than announced"));
-        }
-        Ok(Some(SnapshotResponse {
-            header: None,
-            remaining_bytes: self.left,
-            blob,
-            version: self.version.clone(),
-        }))
-    }
+/// Returns the messages for a file of `total_bytes` that consists of `parts`. A blob is hashed when it
+/// is sent, so that hashing overlaps with the reading of the next step.
+fn messages(
+    parts: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
+    total_bytes: u64,
+    version: String,
+    blocking: BlockingPool,
+) -> SnapshotMessages {
+    let blobs = Blobs { parts: Box::new(parts.fuse()), pending: Bytes::new() }.read(blocking);
+    let first = Some((blobs, Context::new(&SHA256), total_bytes));
+    let hashed = stream::try_unfold(first, |state| async move {
+        let Some((mut blobs, mut digest, left)) = state else { return Ok(None) };
+        let Some(blob) = blobs.try_next().await? else {
+            if left > 0 {
+                return Err(failure("snapshot is shorter than announced"));
+            }
+            return Ok(Some(((Bytes::copy_from_slice(digest.finish().as_ref()), 0), None)));
+        };
+        let left = left.checked_sub(blob.len() as u64);
+        let left = left.ok_or_else(|| failure("snapshot is longer than announced"))?;
+        digest.update(&blob);
+        // Hashing takes time, so the other tasks of this thread must get their turn.
+        tokio::task::consume_budget().await;
+        Ok(Some(((blob, left), Some((blobs, digest, left)))))
+    });
+    let response = move |(blob, remaining_bytes)| SnapshotResponse {
+        header: None,
+        remaining_bytes,
+        blob,
+        version: version.clone(),
+    };
+    hashed.map_ok(response).boxed()
 }
 
 #[cfg(test)]
@@ -161,10 +156,7 @@ mod tests {
         total: u64,
         parts: Vec<io::Result<Bytes>>,
     ) -> Vec<Result<SnapshotResponse, Status>> {
-        SnapshotChunks::new(parts.into_iter(), total, "3.7.0".to_owned())
-            .messages(BlockingPool::new())
-            .collect()
-            .await
+        messages(parts.into_iter(), total, "3.7.0".to_owned(), BlockingPool::new()).collect().await
     }
 
     #[tokio::test]
@@ -200,7 +192,7 @@ mod tests {
     #[tokio::test]
     async fn a_panic_is_no_end() {
         let parts = std::iter::from_fn(|| panic!("on purpose"));
-        let mut chunks = SnapshotChunks::new(parts, 0, String::new()).messages(BlockingPool::new());
+        let mut chunks = messages(parts, 0, String::new(), BlockingPool::new());
         let status = chunks.next().await.expect("an answer").expect_err("an error");
         assert_eq!(status.code(), tonic::Code::Internal);
         assert!(chunks.next().await.is_none());

@@ -126,8 +126,7 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
     /// Writes pairs to the copy. The pairs become durable during this call or a later one, at the
     /// latest when the copy is closed.
     pub(crate) fn put(&mut self, pairs: Vec<Pair>) -> Result<(), EngineError> {
-        pairs.iter().for_each(|(key, value)| self.count(key, value, value.len()));
-        self.backend.as_mut().expect("only reopening takes the handle").write(pairs)?;
+        self.put_unflushed(pairs)?;
         if self.unflushed_pairs < FLUSH_PAIRS && self.unflushed_bytes < FLUSH_BYTES {
             return Ok(());
         }
@@ -138,7 +137,13 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         Ok(())
     }
 
-    /// Writes rows whose values another database has already compressed. The rows become durable
+    /// Writes pairs that become durable with the next flush.
+    pub(crate) fn put_unflushed(&mut self, pairs: Vec<Pair>) -> Result<(), EngineError> {
+        pairs.iter().for_each(|(key, value)| self.count(key, value, value.len()));
+        self.backend.as_mut().expect("only reopening takes the handle").write(pairs)
+    }
+
+    /// Writes rows whose values are already compressed. The rows become durable
     /// with the next flush.
     pub(crate) fn put_compressed(&mut self, rows: CompressedRows) -> Result<(), EngineError> {
         if rows.is_empty() {

@@ -11,6 +11,7 @@ pub(crate) mod exchange;
 pub(crate) mod generation;
 pub(crate) mod keys;
 pub(crate) mod marks;
+pub(crate) mod measured;
 pub(crate) mod persist;
 pub(crate) mod pin;
 pub(crate) mod pointer;

@@ -27,6 +27,19 @@ const LOCATED: u32 = 4;
 /// Number of low bits in `sub_and_flags` that hold flags.
 const FLAGS: u32 = 3;
 
+/// A value is tiny if evicting it frees less than the memory of its entry divided by this number.
+const TINY_PART: i64 = 3;
+
+/// What an eviction leaves in memory, regardless of its age.
+#[derive(Clone, Copy)]
+pub(crate) struct Keeps {
+    /// The addresses of long values.
+    pub(crate) addresses: bool,
+    /// Tiny values. Evicting them frees little memory, and a list in key order then has to
+    /// decompress a leaf of the database for almost every row.
+    pub(crate) tiny_values: bool,
+}
+
 /// The newest revision of one key. It takes 24 bytes plus the row, which contains the key.
 #[derive(Clone, Debug)]
 pub(crate) struct IndexEntry {
@@ -186,6 +199,14 @@ impl IndexEntry {
         // length of the value did.
         let without = self.row.len() - self.fields().value.len() + size_of::<u16>();
         usize::try_from(self.memory() - entry_memory(without)).ok().filter(|freed| *freed > 0)
+    }
+
+    /// Like [`Self::unloadable_bytes`], but also returns `None` if the eviction keeps this entry.
+    pub(super) fn evictable_bytes(&self, keeps: Keeps) -> Option<usize> {
+        self.unloadable_bytes().filter(|freed| match self.is_loaded() {
+            true => !keeps.tiny_values || *freed as i64 >= self.memory() / TINY_PART,
+            false => !keeps.addresses,
+        })
     }
 
     /// The additional memory that the entry would use if its value were loaded. Unit: bytes.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use kelson_api::Error;
 
 use super::marker;
-use super::measured::MeasuredRow;
+use crate::backend::measured::MeasuredRow;
 use crate::backend::persist::Persister;
 use crate::base::types::RevisionKey;
 use crate::mvcc::index::Visible;
@@ -101,7 +101,7 @@ impl Reader {
         }
         let mut hashing = KeySpaceHash::begin(self, revision, compacted);
         rows.marker = marker;
-        rows.for_each(|rows| hashing.add(rows)).map_err(|fatal| {
+        rows.verify(|rows| hashing.add(rows)).map_err(|fatal| {
             tracing::error!(%fatal, "hashing the key space failed");
             Error::Stopped
         })?;
@@ -157,8 +157,7 @@ impl<'a> KeySpaceHash<'a> {
         let HashKv { hash, hash_revision, compact_revision } = &mut self.result;
         let index = self.reader.state.loaded_index();
         for row in rows {
-            let is_kept =
-                || !self.has_keys || row.len == 0 || index.shows(&row.row, *hash_revision);
+            let is_kept = || !self.has_keys || row.len == 0 || index.shows(row, *hash_revision);
             if is_hashed(row.key, row.tombstone, *compact_revision, is_kept) {
                 *hash = row.append_to(*hash);
             }

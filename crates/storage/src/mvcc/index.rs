@@ -11,13 +11,13 @@ use std::ops::Bound;
 
 use super::blocks::{Blocks, Position};
 use super::costs::{KeyCosts, entry_memory, put_memory};
-pub(crate) use super::entry::IndexEntry;
 use super::entry::NO_HISTORY;
+pub(crate) use super::entry::{IndexEntry, Keeps};
 use super::slots::Slots;
 use super::span::{Bounds, KeySpan};
 use super::usage::Usage;
-use crate::base::row;
-use crate::base::types::{RevisionKey, Row};
+use crate::backend::measured::MeasuredRow;
+use crate::base::types::RevisionKey;
 
 /// Memory of a superseded revision, including its share of the unused capacity of its list.
 /// Unit: bytes.
@@ -331,9 +331,8 @@ impl Index {
     }
 
     /// Whether a read at the revision returns this row for its key.
-    pub(crate) fn shows(&self, row: &Row, revision: i64) -> bool {
-        let Some(parsed) = row::parse(&row.kv) else { return false };
-        let Some(entry) = self.get(&row.kv[parsed.key]) else { return false };
+    pub(crate) fn shows(&self, row: &MeasuredRow, revision: i64) -> bool {
+        let Some(entry) = row.user_key().and_then(|key| self.get(key)) else { return false };
         match self.visible(entry, revision) {
             Visible::Absent => false,
             Visible::Newest => entry.at() == row.key,
@@ -343,11 +342,10 @@ impl Index {
 
     /// Returns a revision such that evicting the values of all revisions up to it frees about
     /// `bytes` bytes. The result is estimated from a sample.
-    pub(crate) fn revision_to_free(&self, bytes: i64, keeps_addresses: bool) -> i64 {
+    pub(crate) fn revision_to_free(&self, bytes: i64, keeps: Keeps) -> i64 {
         let step = (self.entries.len() / SAMPLES).max(1);
-        let sample =
-            self.entries.iter().step_by(step).filter(|it| it.is_loaded() || !keeps_addresses);
-        let sample = sample.filter_map(|entry| Some((entry.main(), entry.unloadable_bytes()?)));
+        let sample = self.entries.iter().step_by(step);
+        let sample = sample.filter_map(|entry| Some((entry.main(), entry.evictable_bytes(keeps)?)));
         let mut sample: Vec<_> = sample.collect();
         sample.sort_unstable();
         let mut missing = usize::try_from(bytes).unwrap_or(0) / step;
@@ -372,13 +370,12 @@ impl Index {
         &mut self,
         number: usize,
         until: i64,
-        keeps_addresses: bool,
+        keeps: Keeps,
         scratch: &mut Vec<u8>,
     ) -> bool {
         let Some(entries) = self.entries.block_mut(number) else { return false };
         let is_due = |entry: &&mut IndexEntry| {
-            let may_go = if keeps_addresses { entry.is_loaded() } else { !entry.is_only_on_disk() };
-            may_go && entry.main() <= until
+            entry.main() <= until && entry.evictable_bytes(keeps).is_some()
         };
         for entry in entries.iter_mut().filter(is_due) {
             let before = entry.memory();

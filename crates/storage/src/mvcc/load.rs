@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::auth::Auth;
 use super::entry::IndexEntry;
-use super::index::Index;
+use super::index::{Index, Keeps};
 use super::lease::Leases;
 use super::memory::MemoryLimit;
 use super::state::ClusterState;
@@ -139,6 +139,8 @@ pub(crate) struct Loader {
     index: Index,
     /// Limit for the memory of the index. Above this limit, the oldest values are evicted.
     memory_max: i64,
+    /// The higher limit above which even tiny values are evicted.
+    tiny_values_max: i64,
     /// Values are evicted when the memory of the index exceeds this threshold. Unit: bytes.
     unload_above: i64,
     has_skipped: bool,
@@ -220,11 +222,13 @@ impl LoadedState {
 
 impl Loader {
     /// Creates a loader that keeps at most `memory_max` bytes of keys and values in memory. Only
-    /// values can be evicted, so the keys alone may exceed this limit.
-    pub(crate) fn new(memory_max: i64) -> Self {
+    /// values can be evicted, so the keys alone may exceed this limit. Tiny values stay up to
+    /// `tiny_values_max`.
+    pub(crate) fn new(memory_max: i64, tiny_values_max: i64) -> Self {
         Self {
             index: Index::default(),
             memory_max,
+            tiny_values_max,
             unload_above: memory_max,
             has_skipped: false,
             is_exceeded: false,
@@ -292,18 +296,21 @@ impl Loader {
     /// any value may be evicted. Each eviction frees half of the limit, because it costs a walk
     /// over all keys.
     fn unload(&mut self) {
-        let excess = self.index.memory() - self.memory_max;
         if self.index.memory() <= self.unload_above {
             return;
         }
         self.is_exceeded = true;
-        let until = self.index.revision_to_free(excess + self.memory_max / 2, false);
-        let scratch = &mut Vec::new();
-        let mut blocks = 0..;
-        while blocks
-            .next()
-            .is_some_and(|block| self.index.unload_block(block, until, false, scratch))
-        {}
+        for (max, tiny_values) in [(self.memory_max, true), (self.tiny_values_max, false)] {
+            let excess = self.index.memory() - max;
+            if excess > 0 {
+                let keeps = Keeps { addresses: false, tiny_values };
+                let until = self.index.revision_to_free(excess + self.memory_max / 2, keeps);
+                let scratch = &mut Vec::new();
+                for block in 0..self.index.block_count() {
+                    self.index.unload_block(block, until, keeps, scratch);
+                }
+            }
+        }
         // If the keys alone exceed the limit, raise the threshold, so that not every merge causes
         // another walk.
         let memory = self.index.memory();
@@ -398,7 +405,7 @@ mod tests {
             let mut rng = fastrand::Rng::with_seed(seed);
             // For odd seeds the memory limit is 0, so only the keys stay in memory.
             let memory_max = if seed % 2 == 0 { i64::MAX } else { 0 };
-            let mut loader = Loader::new(memory_max);
+            let mut loader = Loader::new(memory_max, memory_max);
             let mut expected = Index::default();
             let mut main = 1;
             for _ in 0..rng.usize(1..60) {
@@ -437,7 +444,7 @@ mod tests {
     #[test]
     fn rows_out_of_order_are_refused() {
         let at = |main| run(&[(b"key".to_vec(), main, true)]);
-        let mut loader = Loader::new(i64::MAX);
+        let mut loader = Loader::new(i64::MAX, i64::MAX);
         loader.add(at(7)).expect("the first one");
         loader.add(at(7)).expect("a revision can have several rows");
         assert!(loader.add(at(6)).is_err());

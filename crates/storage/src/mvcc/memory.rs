@@ -128,7 +128,13 @@ impl MemoryLimit {
 
     /// Returns the memory limit of the index, above which values are evicted. Unit: bytes.
     pub(crate) fn index_max(&self) -> i64 {
-        self.max.min(self.keys_max - self.outside_index.load(Ordering::Relaxed)).max(0)
+        self.max.min(self.tiny_values_max()).max(0)
+    }
+
+    /// Returns the memory of the index above which even tiny values are evicted. They may use the
+    /// memory for keys until keys need it. Unit: bytes.
+    pub(super) fn tiny_values_max(&self) -> i64 {
+        (self.keys_max - self.outside_index.load(Ordering::Relaxed)).max(0)
     }
 
     pub(super) fn keeps_addresses(&self) -> bool {

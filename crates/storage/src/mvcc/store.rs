@@ -19,7 +19,7 @@ use super::feed::Feed;
 use super::index::Index;
 use super::journal::{JournalRecord, TableChange};
 use super::lease::Leases;
-use super::load::LoadedState;
+use super::load::{LoadedState, Loader};
 use super::memory::MemoryLimit;
 use super::reader::Reader;
 use super::schedule::CompactionSchedule;
@@ -259,8 +259,8 @@ impl Store {
         self.state.persister().durable_watch()
     }
 
-    /// Replaces the whole state by a newer state, which `load` reads. `load` receives the memory
-    /// limit for the index. The old keys and leases are freed before the load, so reads of keys and
+    /// Replaces the whole state by a newer state, which `load` reads. `load` receives a loader with
+    /// the memory limits of the store. The old keys and leases are freed before the load, so reads of keys and
     /// leases wait until it has finished. Readers, the feed and all watch channels stay valid. A
     /// reader in the middle of a walk either continues in the new state, which has the same
     /// history, or gets the error that its revision is compacted.
@@ -270,7 +270,7 @@ impl Store {
     /// member cannot continue.
     pub(crate) fn replace(
         &mut self,
-        load: impl FnOnce(i64) -> Result<(LoadedState, Persister), Fatal>,
+        load: impl FnOnce(Loader) -> Result<(LoadedState, Persister), Fatal>,
     ) -> Result<(), Fatal> {
         let state = self.state.clone();
         let loading = state.loading.lock();
@@ -281,7 +281,8 @@ impl Store {
             (index.take_keys(), std::mem::take(&mut leases))
         };
         drop(unloaded);
-        let (mut loaded, persister) = match load(state.memory.loading_max()) {
+        let loader = Loader::new(state.memory.loading_max(), state.memory.keys_max);
+        let (mut loaded, persister) = match load(loader) {
             Ok(loaded) => loaded,
             Err(fatal) => {
                 // The lock is never released, so that readers stay blocked until the caller has
@@ -475,7 +476,6 @@ mod tests {
     use crate::backend::generation::StateDir;
     use crate::backend::keys::Tables;
     use crate::backend::persist::{PersistConfig, PersisterStart};
-    use crate::mvcc::load::Loader;
     use crate::wal::DurableIndex;
 
     const TIMEOUT: Duration = Duration::from_secs(30);
@@ -508,7 +508,7 @@ mod tests {
             compaction_sleep: Duration::ZERO,
             ..Options::new(temp.path())
         };
-        let loaded = Loader::new(i64::MAX).finish(Tables::default());
+        let loaded = Loader::new(i64::MAX, i64::MAX).finish(Tables::default());
         let storage = StorageConfig { state_dir, persist, durable };
         let (mut store, _reader) =
             assemble(loaded, persister.clone(), storage, &options).expect("threads start");

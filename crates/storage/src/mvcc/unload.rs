@@ -1,9 +1,10 @@
 //! Evicts the oldest values from memory while keys and values exceed their memory limit. A value
 //! can be evicted only after a checkpoint has written its row. Evicted values are read from disk
-//! when they are needed.
+//! when they are needed. Tiny values are evicted last, and only when keys need their memory.
 
 use std::time::{Duration, Instant};
 
+use super::index::Keeps;
 use super::locate::Locator;
 use super::scrub::Scrubber;
 use super::state::State;
@@ -99,11 +100,26 @@ impl Unloader {
             return;
         }
         self.skips = 0;
+        self.evict(state, max, true);
+        self.evict(state, state.memory.tiny_values_max(), false);
+        let left = state.index.read().memory();
+        if left > max {
+            self.skips = CHECKS_SKIPPED;
+            self.skip_up_to = left + state.memory.keys_max / FREED_PART;
+        }
+    }
+
+    /// If the index exceeds `max`, evicts the oldest values until the index is a little below `max`.
+    fn evict(&mut self, state: &State, max: i64, keeps_tiny_values: bool) {
         let target = target(max);
-        let keeps_addresses = state.memory.keeps_addresses();
+        let keeps =
+            Keeps { addresses: state.memory.keeps_addresses(), tiny_values: keeps_tiny_values };
         let (newest, blocks) = {
             let index = state.index.read();
-            (index.revision_to_free(memory - target, keeps_addresses), index.block_count())
+            if index.memory() <= max {
+                return;
+            }
+            (index.revision_to_free(index.memory() - target, keeps), index.block_count())
         };
         state.memory.set_exceeded();
         // The loop has one more iteration than there are blocks, because one iteration only wraps
@@ -114,19 +130,12 @@ impl Unloader {
             let mut index = state.index.write();
             // The index lock is held, so the persister belongs to the same state as the index.
             let until = state.persister().durable_revision().min(newest);
-            let is_block =
-                index.unload_block(self.next_block, until, keeps_addresses, &mut self.scratch);
+            let is_block = index.unload_block(self.next_block, until, keeps, &mut self.scratch);
             self.next_block = if is_block { self.next_block + 1 } else { 0 };
             if index.memory() <= target {
                 return;
             }
         }
-        let left = state.index.read().memory();
-        if left <= max {
-            return;
-        }
-        self.skips = CHECKS_SKIPPED;
-        self.skip_up_to = left + state.memory.keys_max / FREED_PART;
     }
 }
 

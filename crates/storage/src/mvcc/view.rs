@@ -5,17 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::compact::RevisionPin;
-use super::measured::MeasuredRow;
+use super::parallel_scan;
 use super::state::State;
 use crate::backend::engine::Values;
 use crate::backend::keys::Tables;
-use crate::backend::persist::{Persister, RemovalGuard, Scan, Scanned};
+use crate::backend::measured::MeasuredRow;
+use crate::backend::persist::{Persister, RemovalGuard, SCAN_BYTES, SCAN_ROWS, Scan, Scanned};
 use crate::base::types::{Fatal, RevisionKey, Row};
 
-/// Number of rows read in one step.
-const SCAN_ROWS: usize = 1000;
-/// Number of bytes read in one step. Other reads of the disk have to wait for a step.
-const SCAN_BYTES: usize = 1 << 20;
 /// Pause before another attempt to take a view. On a full disk, a log entry can wait a long time
 /// for the persister.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -121,10 +118,11 @@ impl ViewRows {
     /// revision does not see them.
     fn superseded(&self, state: &State, revision: i64) -> Result<Vec<RevisionKey>, Fatal> {
         let mut found = Vec::new();
-        Self { revision: revision - 1, ..self.clone() }.for_each(|rows| {
+        Self { revision: revision - 1, ..self.clone() }.measure(|rows| {
             let index = state.loaded_index();
-            let hidden = rows.iter().filter(|row| row.len > 0 && !index.shows(&row.row, revision));
+            let hidden = rows.iter().filter(|row| row.len > 0 && !index.shows(row, revision));
             found.extend(hidden.map(|row| row.key));
+            Ok::<_, Fatal>(())
         })?;
         Ok(found)
     }
@@ -136,15 +134,20 @@ impl ViewRows {
             let (mut rows, _) = self.next_with(from, false)?;
             let Some(last) = rows.last() else { return Ok(rows) };
             from = next_revision_key(last.key);
-            rows.retain(|row| self.has(row));
+            rows.retain(|row| self.has(row.key));
             if !rows.is_empty() {
                 return Ok(rows);
             }
         }
     }
 
-    fn has(&self, row: &Row) -> bool {
-        self.left_out.binary_search(&row.key).is_err()
+    fn has(&self, key: RevisionKey) -> bool {
+        self.left_out.binary_search(&key).is_err()
+    }
+
+    fn marker_row(&self) -> Option<Row> {
+        let main = self.marker.filter(|main| *main <= self.revision)?;
+        Some(Row { key: RevisionKey { main, sub: 0 }, tombstone: false, kv: bytes::Bytes::new() })
     }
 
     /// Like [`Self::next`], but does not omit the rows in `left_out`. With `wants_compressed`, a
@@ -162,41 +165,47 @@ impl ViewRows {
             self.persister.scan_with(Scan { from, rows, bytes, values, wants_compressed })?;
         let within = rows.partition_point(|row| row.key.main <= self.revision);
         rows.truncate(within);
-        let marker = self.marker.filter(|main| *main <= self.revision);
-        if let Some(key) = marker.map(|main| RevisionKey { main, sub: 0 })
-            && from <= key
-            && rows.last().is_none_or(|last| key < last.key)
+        if let Some(marker) = self.marker_row()
+            && from <= marker.key
+            && rows.last().is_none_or(|last| marker.key < last.key)
         {
-            let position = rows.partition_point(|row| row.key < key);
-            rows.insert(position, Row { key, tombstone: false, kv: bytes::Bytes::new() });
+            rows.insert(rows.partition_point(|row| row.key < marker.key), marker);
         }
         Ok((rows, compressed))
     }
 
-    /// Calls `each` for all rows in order.
-    pub fn for_each(&self, mut each: impl FnMut(&[MeasuredRow])) -> Result<(), Fatal> {
-        self.try_for_each(|rows| {
+    /// Reads and verifies all rows, and calls `each` for them in order.
+    pub fn verify(&self, mut each: impl FnMut(&[MeasuredRow])) -> Result<(), Fatal> {
+        self.scan(Values::Check, |rows| {
             each(rows);
             Ok(())
         })
     }
 
-    /// Like `for_each`, but ends at the first error of `each`.
-    pub fn try_for_each<E: From<Fatal>>(
+    /// Calls `each` for all rows in order, and ends at its first error. Values in value files are
+    /// neither read nor verified.
+    pub fn measure<E: From<Fatal>>(
         &self,
+        each: impl FnMut(&[MeasuredRow]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.scan(Values::Skip, each)
+    }
+
+    fn scan<E: From<Fatal>>(
+        &self,
+        values: Values,
         mut each: impl FnMut(&[MeasuredRow]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut from = RevisionKey::default();
-        loop {
-            let (rows, mut compressed) = self.next_with(from, true)?;
-            let Some(last) = rows.last() else { return Ok(()) };
-            from = next_revision_key(last.key);
-            let rows = rows.into_iter().filter(|row| self.has(row)).map(|row| {
-                let compressed = compressed.remove(&row.key);
-                MeasuredRow::new(row, compressed)
-            });
-            each(&Vec::from_iter(rows))?;
-        }
+        let mut marker = self.marker_row().map(MeasuredRow::from);
+        parallel_scan::scan(&self.persister, self.revision, values, |mut rows| {
+            let last = rows.last().map(|row| row.key);
+            if let Some(marker) = marker.take_if(|marker| Some(marker.key) < last) {
+                rows.insert(rows.partition_point(|row| row.key < marker.key), marker);
+            }
+            rows.retain(|row| self.has(row.key));
+            each(&rows)
+        })?;
+        each(marker.as_slice())
     }
 }
 

@@ -9,7 +9,7 @@ use crate::backend::recover;
 use crate::backend::values::Database;
 use crate::base::failpoint;
 use crate::base::types::Fatal;
-use crate::mvcc::load::{Loader, RowRun};
+use crate::mvcc::load::RowRun;
 use crate::mvcc::store::Store;
 
 impl Store {
@@ -41,8 +41,7 @@ impl Store {
         }
         make_current(&draft.state_dir, &draft.dir).map_err(|error| Fatal(error.to_string()))?;
         failpoint::hit("applyBeforeOpenSnapshot");
-        self.replace(|memory_max| {
-            let mut loader = Loader::new(memory_max);
+        self.replace(|mut loader| {
             let add = |_, run| loader.add(run);
             let (dir, backend, tables) =
                 recover::load(&draft.dir, draft.state_dir.cache_bytes, RowRun::new, add)

@@ -413,6 +413,15 @@ impl StateReceiver {
         self.draft.put(pair)
     }
 
+    /// Like [`Self::put`], for a row whose value is already compressed.
+    pub(crate) fn put_compressed(
+        &mut self,
+        key: &Bytes,
+        row: CompressedRow,
+    ) -> Result<(), TransferError> {
+        self.draft.put_compressed(key, row)
+    }
+
     /// Writes the final checkpoint, makes the new generation durable, and verifies the generation
     /// by reading it back.
     pub(crate) fn complete(

@@ -69,8 +69,7 @@ pub(crate) type Pairs = Vec<(Bytes, Bytes)>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Values {
     Read,
-    /// Every value is read and verified, but a row with a compressed value is returned as a
-    /// pointer.
+    /// Every value is read and verified, but a row may be returned as a pointer into a value file.
     Check,
     /// Values need not be read, so a row may be returned as a pointer into a value file.
     /// `keys::check_scanned` decodes both complete rows and pointers.
@@ -168,8 +167,8 @@ pub(crate) trait Backend: Send {
     /// value addresses returned by that handle stay valid.
     fn inherit_files(&mut self, _files: SharedFiles) {}
 
-    /// Like `write`, but for compressed rows that `scan_compressed` has returned from another
-    /// database. The values are not verified again.
+    /// Like `write`, but for rows in their stored form, such as those that `scan_compressed` has
+    /// returned from another database. The values are not verified again.
     fn write_compressed(&mut self, _rows: CompressedRows) -> Result<(), EngineError> {
         Err(EngineError { doing: "write", cause: "this database has no value files".to_owned() })
     }

@@ -195,7 +195,7 @@ pub(crate) fn is_row(key: &[u8]) -> bool {
 }
 
 /// Appends the checksum to a payload.
-fn with_checksum(key: &[u8], payload: &[u8]) -> Vec<u8> {
+pub(crate) fn with_checksum(key: &[u8], payload: &[u8]) -> Vec<u8> {
     let mut value = Vec::with_capacity(payload.len() + CHECKSUM_LEN);
     value.extend_from_slice(payload);
     value.extend_from_slice(&checksum(key, payload).to_le_bytes());

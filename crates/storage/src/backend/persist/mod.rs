@@ -17,6 +17,7 @@ mod reads;
 mod writer;
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -33,6 +34,7 @@ use crate::backend::engine::watchdog::{CALL_MAX, Watchdog, wait_out_disk_stall};
 use crate::backend::engine::{Backend, Values};
 use crate::backend::generation::{self, StateDir};
 use crate::backend::keys::{Tables, Tally};
+use crate::backend::measured::MeasuredRow;
 use crate::backend::pointer::INLINE_MAX;
 use crate::backend::rewrite::DefragmentError;
 use crate::base::blocking::blocking;
@@ -46,7 +48,8 @@ use queue::{
     CompactionSlice, GATHER_BYTES, HeldRows, Queue, RewriteRequest, TablesRequest, cost, disk_cost,
     row_cost,
 };
-use reads::ReadHandle;
+use reads::ReadHandles;
+pub(crate) use reads::{READ_HANDLES, SCAN_BYTES, SCAN_ROWS};
 pub(crate) use reads::{Scan, Scanned};
 
 /// Size limit of the queue of unwritten changes. At the limit `push` blocks, which slows down the
@@ -115,7 +118,7 @@ struct PersisterShared {
     changed: Condvar,
     /// Rows that were pushed but are not yet in the database, in revision order.
     queued_rows: RwLock<VecDeque<Row>>,
-    reads: ReadHandle,
+    reads: ReadHandles,
     moves: Mutex<Moves>,
     /// The newest revision whose rows have all been pushed.
     newest_revision: AtomicI64,
@@ -193,7 +196,7 @@ impl Persister {
             work: Condvar::new(),
             changed: Condvar::new(),
             queued_rows: RwLock::default(),
-            reads: ReadHandle::new(backend.reader(), path),
+            reads: ReadHandles::new(backend.as_ref(), path),
             moves: Mutex::default(),
             newest_revision: AtomicI64::new(start.revision),
             unflushed_bytes: AtomicU64::new(0),
@@ -373,6 +376,35 @@ impl Persister {
             }
         }
         Ok(reads::merge(self.shared.reads.scan(scan)?, queued, limit_rows.max(1), limit_bytes))
+    }
+
+    /// Returns one step of the rows at the start of `range`, possibly without their values. The result
+    /// is empty only if the range has no rows. With `Values::Check`, all stored values are verified.
+    pub(crate) fn measure(
+        &self,
+        range: Range<RevisionKey>,
+        values: Values,
+    ) -> Result<Vec<MeasuredRow>, Fatal> {
+        // As in `scan_with`, the queue is read before the database.
+        let queued = {
+            let rows = self.shared.queued_rows.read();
+            let first = rows.partition_point(|row| row.key < range.start);
+            let within = rows.range(first..).take_while(|row| row.key < range.end);
+            Vec::from_iter(within.take(SCAN_ROWS).cloned())
+        };
+        // Rows are written in order, so no queued row is missing among the stored rows.
+        let stored = self.shared.reads.measure(range, values)?;
+        Ok(if stored.is_empty() { queued.into_iter().map(Into::into).collect() } else { stored })
+    }
+
+    /// Returns the revision key of the first row in `range`.
+    pub(crate) fn first_row(
+        &self,
+        range: Range<RevisionKey>,
+    ) -> Result<Option<RevisionKey>, Fatal> {
+        let values = Values::Skip;
+        let scan = Scan { from: range.start, rows: 1, bytes: 1, values, wants_compressed: false };
+        Ok(self.scan_with(scan)?.0.first().map(|row| row.key).filter(|key| *key < range.end))
     }
 
     /// Returns an upper bound on the revisions whose rows may have their values in the value files.

@@ -1,6 +1,8 @@
-//! Reads old rows through a single read-only database handle, which callers share under a mutex.
+//! Reads old rows through a few read-only database handles. Each handle has a mutex, and serves one
+//! thread at a time.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use bytes::Bytes;
@@ -9,12 +11,18 @@ use parking_lot::{Mutex, MutexGuard};
 use super::queue::row_cost;
 use super::{die, stopped};
 use crate::backend::engine::{Backend, CompressedRow, EngineError, Values};
-use crate::backend::keys;
+use crate::backend::keys::{self, Malformed};
+use crate::backend::measured::MeasuredRow;
 use crate::base::address::Address;
 use crate::base::blocking::blocking;
 use crate::base::types::{Fatal, RevisionKey, Row};
 
-/// The most rows that are read while the handle's mutex is held, so that other readers do not wait
+/// The limits of one step of a scan over all rows, in rows and in bytes.
+pub(crate) const SCAN_ROWS: usize = 1000;
+pub(crate) const SCAN_BYTES: usize = 1 << 20;
+/// The number of threads that can read at the same time.
+pub(crate) const READ_HANDLES: usize = 4;
+/// The most rows that are read while a handle's mutex is held, so that other readers do not wait
 /// long for the handle.
 const READ_ROWS: usize = 16;
 
@@ -37,15 +45,27 @@ pub(crate) type Scanned = (Vec<Row>, BTreeMap<RevisionKey, CompressedRow>);
 /// the value's address if one is available.
 pub(crate) type LocatedRows = Vec<(Row, Option<Address>)>;
 
-pub(super) struct ReadHandle {
-    /// The read-only database handle, or `None` after the persister has shut down.
-    backend: Mutex<Option<Box<dyn Backend>>>,
+/// A read-only database handle, or `None` while the database is closed.
+type Slot = Option<Box<dyn Backend>>;
+
+pub(super) struct ReadHandles {
+    slots: [Mutex<Slot>; READ_HANDLES],
     path: PathBuf,
 }
 
-impl ReadHandle {
-    pub(super) fn new(backend: Box<dyn Backend>, path: PathBuf) -> Self {
-        Self { backend: Mutex::new(Some(backend)), path }
+/// The locked slots of closed handles. Reads block while this guard exists, and fail afterwards
+/// unless [`Self::reopen`] was called.
+pub(super) struct ClosedHandles<'a>([MutexGuard<'a, Slot>; READ_HANDLES]);
+
+impl ClosedHandles<'_> {
+    pub(super) fn reopen(self, writer: &dyn Backend) {
+        self.0.into_iter().for_each(|mut slot| *slot = Some(writer.reader()));
+    }
+}
+
+impl ReadHandles {
+    pub(super) fn new(writer: &dyn Backend, path: PathBuf) -> Self {
+        Self { slots: std::array::from_fn(|_| Mutex::new(Some(writer.reader()))), path }
     }
 
     /// Looks up each key in `places`, and stores the row in the slot next to the key if the row
@@ -72,6 +92,23 @@ impl ReadHandle {
         blocking(|| self.use_handle(|backend| scan(backend, wanted)))
     }
 
+    /// See [`Persister::measure`](super::Persister::measure).
+    pub(super) fn measure(
+        &self,
+        range: Range<RevisionKey>,
+        values: Values,
+    ) -> Result<Vec<MeasuredRow>, Fatal> {
+        let range = keys::row_key(range.start, false)..keys::row_key(range.end, false);
+        let measure = |backend: &mut dyn Backend| {
+            let pairs = backend.scan(range, SCAN_ROWS, SCAN_BYTES, values)?;
+            let rows = pairs.iter().map(|(key, value)| {
+                MeasuredRow::decode(key, value).map_err(|malformed| unreadable(key, malformed))
+            });
+            rows.collect()
+        };
+        blocking(|| self.use_handle(measure))
+    }
+
     pub(super) fn locate(&self, from: RevisionKey, rows: usize) -> Result<LocatedRows, Fatal> {
         blocking(|| self.use_handle(|backend| locate(backend, from, rows)))
     }
@@ -80,7 +117,8 @@ impl ReadHandle {
         &self,
         read: impl FnOnce(&mut dyn Backend) -> Result<T, EngineError>,
     ) -> Result<T, Fatal> {
-        let mut backend = self.backend.lock();
+        let free = self.slots.iter().find_map(Mutex::try_lock);
+        let mut backend = free.unwrap_or_else(|| self.slots[0].lock());
         let result = read(backend.as_deref_mut().ok_or_else(stopped)?);
         let result = result.unwrap_or_else(|error| die(&self.path, &error));
         // Unlock fairly. Otherwise a caller with more rows to read would retake the lock ahead of a
@@ -89,14 +127,11 @@ impl ReadHandle {
         Ok(result)
     }
 
-    /// Closes the handle, and returns the mutex guard so that the caller can install a new handle.
-    /// Reads block while the guard is held, and fail afterwards if no new handle was installed.
-    pub(super) fn close(&self) -> MutexGuard<'_, Option<Box<dyn Backend>>> {
-        let mut backend = self.backend.lock();
-        if let Some(open) = backend.take() {
-            open.close();
-        }
-        backend
+    /// Waits for all running reads, and closes the handles.
+    pub(super) fn close(&self) -> ClosedHandles<'_> {
+        let mut slots = self.slots.each_ref().map(Mutex::lock);
+        slots.iter_mut().filter_map(|slot| slot.take()).for_each(Backend::close);
+        ClosedHandles(slots)
     }
 }
 
@@ -139,11 +174,12 @@ fn locate(
 }
 
 fn decode(key: &[u8], value: Bytes) -> Result<Row, EngineError> {
-    let row = keys::check_scanned(key, &value).map_err(|malformed| EngineError {
-        doing: "read a row",
-        cause: format!("{malformed} at {key:02x?}"),
-    })?;
+    let row = keys::check_scanned(key, &value).map_err(|malformed| unreadable(key, malformed))?;
     Ok(Row { key: row.key, tombstone: row.tombstone, kv: value.slice_ref(row.kv) })
+}
+
+fn unreadable(key: &[u8], malformed: Malformed) -> EngineError {
+    EngineError { doing: "read a row", cause: format!("{malformed} at {key:02x?}") }
 }
 
 /// Merges the rows from disk with the queued rows in revision order, drops duplicates, and stops at

@@ -5,9 +5,11 @@
 use std::borrow::Cow;
 use std::io;
 
+use rayon::prelude::*;
 use zstd::zstd_safe::{self, CCtx, CParameter, DictAttachPref};
 
 use super::file::{ValueFile, damaged};
+use crate::backend::pointer::SplitRow;
 use crate::base::compressed::{CHECKSUM_FRAME_LEN, DICTIONARY_MAX, Dictionary, append_checksum};
 
 /// The zstd compression level. Speed matters, because every member compresses every value, and
@@ -30,15 +32,46 @@ const SAMPLE_MAX: u32 = 128 << 10;
 /// One in this many samples is held out from training, and is used to test which dictionary
 /// compresses best.
 const TEST_PART: usize = 5;
+/// A large write is compressed in parallel, with one thread per `PART_BYTES` of values and at most
+/// `PARTS_MAX` threads.
+const PART_BYTES: usize = 1 << 20;
+const PARTS_MAX: usize = 4;
+/// The relative change of the compression ratio at which a new dictionary is trained.
+pub(super) const RATIO_CHANGE: f64 = 0.125;
 
-/// Compresses the values for one file.
-pub(super) struct Compressor {
+/// The compressors for one dictionary, one for each parallel part of a write. They are created on
+/// demand.
+#[derive(Default)]
+pub(super) struct Compressors(Vec<Compressor>);
+
+impl Compressors {
+    /// Returns the bytes to store for each row: the compressed value with its checksum, or the
+    /// unchanged value if compression gains too little. `dictionary` must be the same in each call.
+    pub(super) fn compress<'a>(
+        &mut self,
+        dictionary: &Dictionary,
+        rows: &[SplitRow<'a>],
+    ) -> io::Result<Vec<Cow<'a, [u8]>>> {
+        let bytes: usize = rows.iter().map(|row| row.moved().len()).sum();
+        let parts = (bytes / PART_BYTES).clamp(1, PARTS_MAX);
+        while self.0.len() < parts {
+            self.0.push(Compressor::new(&dictionary.bytes)?);
+        }
+        let parts = rows.par_chunks(rows.len().div_ceil(parts)).zip(&mut self.0);
+        let compressed = parts.flat_map_iter(|(rows, compressor)| {
+            rows.iter().map(|row| compressor.compress(row.moved(), row.checksum()))
+        });
+        Ok(compressed.collect())
+    }
+}
+
+struct Compressor {
     context: CCtx<'static>,
     compressed: Vec<u8>,
 }
 
 impl Compressor {
-    pub(super) fn new(dictionary: &[u8]) -> io::Result<Self> {
+    fn new(dictionary: &[u8]) -> io::Result<Self> {
         let unusable = || damaged("its dictionary cannot be used");
         let mut context = CCtx::create();
         // By default, zstd copies the tables of the dictionary for each value above 8 KiB.
@@ -52,9 +85,7 @@ impl Compressor {
         Ok(Self { context, compressed: Vec::new() })
     }
 
-    /// Returns the bytes to store in the value file: the compressed value with its checksum, or the
-    /// unchanged value if compression gains too little.
-    pub(super) fn compress<'a>(&mut self, value: &'a [u8], row_checksum: u32) -> Cow<'a, [u8]> {
+    fn compress<'a>(&mut self, value: &'a [u8], row_checksum: u32) -> Cow<'a, [u8]> {
         let compressed = &mut self.compressed;
         compressed.clear();
         compressed.shrink_to(SAMPLE_MAX as usize);
@@ -70,19 +101,37 @@ impl Compressor {
 }
 
 /// Chooses the dictionary for the value file that follows `file`, by sampling the roughly
-/// `uncompressed_bytes` of values in `file`. The dictionary is empty if the values do not compress.
-/// A newly trained dictionary is chosen only if it is clearly better than all `known` dictionaries,
-/// because each dictionary stays in memory as long as any value needs it.
+/// `uncompressed_bytes` of values in `file`. See [`choose_dictionary`].
 pub(super) fn next_dictionary(
     file: &ValueFile,
     uncompressed_bytes: u64,
     known: &[&Dictionary],
 ) -> io::Result<Vec<u8>> {
     let (samples, sizes) = sample(file, uncompressed_bytes)?;
+    choose_dictionary(&samples, &sizes, known)
+}
+
+/// Chooses a dictionary for the values of these rows. See [`choose_dictionary`].
+pub(super) fn dictionary_for(rows: &[SplitRow<'_>], known: &[&Dictionary]) -> io::Result<Vec<u8>> {
+    let values = rows.iter().map(SplitRow::moved).filter(|it| it.len() <= SAMPLE_MAX as usize);
+    let bytes: usize = values.clone().map(<[u8]>::len).sum();
+    let samples = Vec::from_iter(values.step_by((bytes / SAMPLE_BYTES as usize).max(1)));
+    choose_dictionary(&samples.concat(), &Vec::from_iter(samples.iter().map(|it| it.len())), known)
+}
+
+/// Chooses a dictionary for values like the concatenated `samples`, whose lengths are `sizes`. The
+/// dictionary is empty if the values do not compress. A newly trained dictionary is chosen only if
+/// it is clearly better than all `known` dictionaries, because each dictionary stays in memory as
+/// long as any value needs it.
+fn choose_dictionary(
+    samples: &[u8],
+    sizes: &[usize],
+    known: &[&Dictionary],
+) -> io::Result<Vec<u8>> {
     // Test first whether the samples compress at all, because training takes far longer. The
     // samples are compressed together, because values that do not compress alone may still resemble
     // each other.
-    if matches!(Compressor::new(&[])?.compress(&samples, 0), Cow::Borrowed(_)) {
+    if matches!(Compressor::new(&[])?.compress(samples, 0), Cow::Borrowed(_)) {
         return Ok(Vec::new());
     }
     let (learned_sizes, test_sizes) = sizes.split_at(sizes.len() - sizes.len() / TEST_PART);

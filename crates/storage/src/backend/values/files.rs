@@ -13,9 +13,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
-use rayon::prelude::*;
 
-use super::compress::{Compressor, next_dictionary};
+use super::compress::{Compressors, RATIO_CHANGE, next_dictionary};
 use super::file::{ValueFile, damaged, entry_len, path_of};
 use crate::backend::dir::{make_dir, sync_dir};
 use crate::backend::engine::{Backend, CompressedRow, EngineError, Pair, Values};
@@ -41,11 +40,6 @@ const TRIED_DICTIONARIES: usize = 8;
 /// A new dictionary is trained once every `TRAINED_EVERY` files, and also whenever the compression
 /// ratio has changed by the relative amount `RATIO_CHANGE`.
 const TRAINED_EVERY: u64 = 16;
-const RATIO_CHANGE: f64 = 0.125;
-/// A large write, such as in a restore, is compressed in parallel, with one thread per `PART_BYTES`
-/// of values and at most `PARTS_MAX` threads.
-const PART_BYTES: usize = 1 << 20;
-const PARTS_MAX: usize = 4;
 
 /// The open value files, by number. A reader must hold the read lock from before it looks up a
 /// pointer until it has read the value, so that the file cannot be removed in between.
@@ -59,9 +53,8 @@ pub(super) struct Files {
     pub(super) records: BTreeMap<u64, FileRecord>,
     /// The numbers of the files whose records have changed since the last flush.
     changed: BTreeSet<u64>,
-    /// Compressors that use the dictionary of the newest file, one for each parallel part of a
-    /// write. They are created on demand.
-    compressors: Vec<Compressor>,
+    /// The compressors for the dictionary of the newest file.
+    compressors: Compressors,
     /// The lower bound of the length at which a new value file is started. Unit: bytes.
     full_min: u64,
     /// True once the leftovers of any interrupted flush have been removed.
@@ -93,7 +86,7 @@ impl Files {
             open,
             records,
             changed,
-            compressors: Vec::new(),
+            compressors: Compressors::default(),
             full_min,
             are_leftovers_removed: false,
         })
@@ -105,30 +98,22 @@ impl Files {
             Some((number, record)) if record.len < self.full_len() => *number,
             _ => self.begin_file()?,
         };
-        let bytes: usize = rows.iter().map(|(_, value)| value.len()).sum();
-        let parts = (bytes / PART_BYTES).clamp(1, PARTS_MAX);
-        while self.compressors.len() < parts {
-            let made =
-                self.open.read()[&number].dictionary().and_then(|it| Compressor::new(&it.bytes));
-            self.compressors.push(made.map_err(failure("write", &self.dir, number))?);
-        }
-        let split: Vec<_> = rows.iter().map(|(key, value)| (key, SplitRow::of(value))).collect();
+        let split: Vec<_> = rows.iter().map(|(_, value)| SplitRow::of(value)).collect();
+        let dictionary = self.open.read()[&number].dictionary().cloned();
         // Compress before taking the write lock, so that readers wait only while the bytes are
         // copied.
-        let parts = split.par_chunks(split.len().div_ceil(parts)).zip(&mut self.compressors);
-        let compressed = parts.flat_map_iter(|(rows, compressor)| {
-            rows.iter().map(|(_, row)| compressor.compress(row.moved(), row.checksum()))
-        });
-        let compressed: Vec<_> = compressed.collect();
+        let compressed = dictionary.and_then(|it| self.compressors.compress(&it, &split));
+        let compressed = compressed.map_err(failure("write", &self.dir, number))?;
         let record = self.records.get_mut(&number).expect("it is the last one");
         let mut open = self.open.write();
         let file = open.get_mut(&number).expect("each record has its file");
         file.reserve(compressed.iter().map(|it| it.len()));
-        let pointers = split.iter().zip(compressed).map(|((key, row), compressed)| {
-            let location = file.append(key, &compressed, row.moved().len());
-            add(record, key, location);
-            row.pointer(key, location)
-        });
+        let pointers =
+            rows.iter().zip(&split).zip(compressed).map(|(((key, _), row), compressed)| {
+                let location = file.append(key, &compressed, row.moved().len());
+                add(record, key, location);
+                row.pointer(key, location)
+            });
         let pointers: Vec<_> = pointers.collect();
         record.len = file.len();
         self.changed.insert(number);
@@ -217,7 +202,7 @@ impl Files {
         self.records.insert(number, FileRecord { len: file.len(), ..FileRecord::default() });
         self.open.write().insert(number, file);
         self.changed.insert(number);
-        self.compressors.clear();
+        self.compressors = Compressors::default();
         number
     }
 
@@ -302,7 +287,7 @@ impl Files {
     /// Removes a value file after the flushed tree has dropped the file's record.
     fn remove(&mut self, number: u64) {
         if self.records.last_key_value().is_some_and(|(last, _)| *last == number) {
-            self.compressors.clear();
+            self.compressors = Compressors::default();
         }
         self.records.remove(&number);
         let file = self.open.write().remove(&number);

@@ -8,6 +8,7 @@
 
 mod collect;
 mod compress;
+mod compress_ahead;
 mod file;
 mod files;
 mod reader;
@@ -29,6 +30,7 @@ use super::keys::{self, FileRecord};
 use super::pointer::{self, INLINE_MAX, Pointer};
 use crate::base::access::Access;
 use collect::Collector;
+pub(crate) use compress_ahead::CompressAhead;
 use file::damaged;
 use files::{Files, failure};
 use reader::{ValueReader, pointer_in};
@@ -138,7 +140,10 @@ impl Database {
                     bytes += pointer.location.len as usize;
                     compressed.push((key.clone(), row));
                 }
-                (Some(_), _) => {
+                (Some(pointer), _) => {
+                    if values == Values::Check {
+                        bytes += pointer.location.stored_len as usize;
+                    }
                     let row = self
                         .values
                         .mark_suspect_on_error(self.values.restore(&open, key, value, values))?;

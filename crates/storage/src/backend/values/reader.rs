@@ -77,6 +77,9 @@ impl ValueReader {
             (Some(pointer), Values::Check) if pointer.has_compressed_value() => {
                 self.read_compressed(open, key, &pointer).map(|_| None)
             }
+            (Some(pointer), Values::Check) if pointer.has_fields() => {
+                self.read(open, key, &pointer).map(|_| None)
+            }
             (Some(pointer), _) => self.read(open, key, &pointer).map(Some),
         }
     }

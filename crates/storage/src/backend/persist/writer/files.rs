@@ -80,7 +80,7 @@ impl<D: DurableLog> StateWriter<D> {
         }
         let start = Instant::now();
         let shared = Arc::clone(&self.shared);
-        let mut read_handle = shared.reads.close();
+        let read_handles = shared.reads.close();
         let files = self.backend().shared_files();
         if let Some(old) = self.backend.take() {
             old.close();
@@ -95,8 +95,7 @@ impl<D: DurableLog> StateWriter<D> {
                 return Err(EngineError { doing: "open the state again", cause });
             }
         }
-        *read_handle = Some(reopened.reader());
-        drop(read_handle);
+        read_handles.reopen(reopened.as_ref());
         self.backend = Some(reopened);
         self.free_memory_from = 0;
         self.measure();
@@ -148,12 +147,11 @@ impl<D: DurableLog> StateWriter<D> {
         self.shared.footprint.lock().copy_bytes = 0;
         let Ok(Some((dir, new_backend))) = rewritten else { return Ok(rewritten.map(|_| false)) };
         let shared = Arc::clone(&self.shared);
-        let mut read_handle = shared.reads.close();
+        let read_handles = shared.reads.close();
         if let Some(old) = self.backend.replace(new_backend) {
             old.close();
         }
-        *read_handle = Some(self.backend().reader());
-        drop(read_handle);
+        read_handles.reopen(self.backend());
         *self.shared.moves.lock() = Moves::All;
         generation::remove_superseded(&state_dir, &dir);
         *self.shared.generation_dir.lock() = Some(dir);

@@ -6,6 +6,8 @@
 //! build can therefore be resumed: the next builder reads the existing rows back and continues
 //! after the last of them.
 
+mod batch;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -18,16 +20,15 @@ use crate::backend::recover::read_unfinished;
 use crate::backend::{disk_space, values};
 use crate::base::error::OpenError;
 use crate::base::options::Options;
-use crate::base::row;
-use crate::base::types::{HashChain, LogId, Row};
-use crate::mvcc::index::IndexEntry;
+use crate::base::types::{HashChain, LogId};
 use crate::mvcc::maintenance::StoreMaintenance;
 use crate::mvcc::marker;
 use crate::transfer::{ReceivedState, StateReceiver, TransferError};
+pub use batch::{RowBatch, RowBatcher};
 
-/// The size limits of one batch that is written and flushed together, in pairs and in bytes. Each
-/// flush costs several fsyncs, so batches grow with the import: within the limits, a batch holds
-/// the number of rows added so far divided by `STEP_PART`.
+/// The size limits of one step that is flushed together, in pairs and in stored bytes. Each flush
+/// costs several fsyncs, so steps grow with the import: within the limits, a step holds the number
+/// of rows added so far divided by `STEP_PART`.
 const STEP_PAIRS: u64 = 4096;
 const STEP_PAIRS_MAX: u64 = 65_536;
 const STEP_PART: u64 = 4;
@@ -74,21 +75,6 @@ pub struct Imported {
     pub leases: usize,
     /// Number of users.
     pub users: usize,
-}
-
-/// Returns true if the row is well-formed and its revisions and version are consistent, so that a
-/// store could have written it. Only rows that pass this check may be imported.
-#[must_use]
-pub fn is_possible(row: &Row) -> bool {
-    row::parse(&row.kv).is_some_and(|parsed| {
-        let has_own_revision = row.tombstone || parsed.mod_revision == row.key.main;
-        // A key changes at most once per revision.
-        let possible = 0..=row.key.main;
-        let is_possible =
-            possible.contains(&parsed.create_revision) && possible.contains(&parsed.version);
-        let fits_index = (0..=IndexEntry::SUB_MAX).contains(&row.key.sub);
-        has_own_revision && is_possible && fits_index && !parsed.key.is_empty()
-    })
 }
 
 fn failed(path: &Path, cause: &dyn std::fmt::Display) -> BuildError {
@@ -147,8 +133,9 @@ pub struct StateBuilder<'a> {
     copy: DatabaseCopy<Opener>,
     applied: LogId,
     kept: KeptRows,
-    waiting: Vec<Pair>,
-    waiting_bytes: usize,
+    /// The number of pairs and of stored bytes since the last checkpoint.
+    step_pairs: u64,
+    step_bytes: usize,
     tally: Tally,
     progress: &'a mut dyn FnMut(Imported),
     /// The progress so far: the number of rows and bytes added, and the revision of the last row.
@@ -184,26 +171,33 @@ impl<'a> StateBuilder<'a> {
             copy,
             applied,
             kept,
-            waiting: Vec::new(),
-            waiting_bytes: 0,
+            step_pairs: 0,
+            step_bytes: 0,
             tally: Tally::default(),
             progress,
             done: Imported { kept_rows: kept.done.rows, ..Imported::default() },
         })
     }
 
-    /// Adds the next row. `passed` is the fraction of the source that has been read so far, from 0
+    /// Returns the batcher through which all rows of the source must pass.
+    #[must_use]
+    pub fn batcher(&self) -> RowBatcher {
+        let mut batcher = RowBatcher::default();
+        batcher.kept_rows = self.kept.tally.rows;
+        batcher
+    }
+
+    /// Adds the next rows. `passed` is the fraction of the source that has been read so far, from 0
     /// to 1.
     ///
     /// # Errors
-    /// The row cannot be written, or the rows left by an interrupted attempt differ from the rows
+    /// The rows cannot be written, or the rows left by an interrupted attempt differ from the rows
     /// added so far.
-    pub fn add(&mut self, row: &Row, passed: f64) -> Result<(), BuildError> {
-        let (key, value) = keys::encode_row(row);
-        self.tally.add(&key, &value);
-        self.done.rows += 1;
-        self.done.bytes += row.kv.len() as u64;
-        self.done.revision = row.key.main;
+    pub fn add(&mut self, batch: RowBatch, passed: f64) -> Result<(), BuildError> {
+        self.tally.append(batch.tally);
+        self.done.rows += batch.tally.rows;
+        self.done.bytes += batch.bytes;
+        self.done.revision = self.done.revision.max(batch.revision);
         if passed > 0.0 {
             self.done.total_bytes = (self.done.bytes as f64 / passed) as u64;
         }
@@ -211,10 +205,13 @@ impl<'a> StateBuilder<'a> {
             if self.tally.rows == self.kept.tally.rows && self.tally != self.kept.tally {
                 return Err(self.kept.mismatch_error(&self.dir));
             }
-            if self.tally.rows.is_multiple_of(STEP_PAIRS) {
-                (self.progress)(self.kept.done);
-            }
-        } else if self.put((key, value))? {
+            (self.progress)(self.kept.done);
+            return Ok(());
+        }
+        self.step_pairs += batch.long.len() as u64;
+        self.step_bytes += batch.long.iter().map(|(_, row)| row.value.bytes.len()).sum::<usize>();
+        self.copy.put_compressed(batch.long).map_err(|error| failed(&self.dir, &error))?;
+        if self.put(batch.short)? {
             (self.progress)(self.done);
         }
         Ok(())
@@ -229,8 +226,8 @@ impl<'a> StateBuilder<'a> {
         if self.tally.rows < self.kept.tally.rows {
             return Err(self.kept.mismatch_error(&self.dir));
         }
-        for pair in keys::encode_tables(tables) {
-            self.put(pair)?;
+        for pairs in keys::encode_tables(tables).chunks(STEP_PAIRS as usize) {
+            self.put(pairs.to_vec())?;
         }
         self.flush()?;
         let Self { state_dir, dir, mut copy, progress, done, .. } = self;
@@ -242,35 +239,35 @@ impl<'a> StateBuilder<'a> {
         Ok(done)
     }
 
-    /// Buffers a pair, and flushes the buffer if it is full. Returns true if the buffer was
-    /// flushed.
-    fn put(&mut self, pair: Pair) -> Result<bool, BuildError> {
-        self.waiting_bytes += pair.0.len() + pair.1.len();
-        self.waiting.push(pair);
+    /// Writes pairs, and ends the step if it is full. Returns true if the step was ended.
+    fn put(&mut self, pairs: Vec<Pair>) -> Result<bool, BuildError> {
+        self.step_pairs += pairs.len() as u64;
+        self.step_bytes += pairs.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+        self.copy.put_unflushed(pairs).map_err(|error| failed(&self.dir, &error))?;
         let pairs_max = (self.done.rows / STEP_PART).clamp(STEP_PAIRS, STEP_PAIRS_MAX);
-        let is_full = self.waiting.len() as u64 >= pairs_max || self.waiting_bytes >= STEP_BYTES;
+        let is_full = self.step_pairs >= pairs_max || self.step_bytes >= STEP_BYTES;
         if is_full {
             self.flush()?;
         }
         Ok(is_full)
     }
 
-    /// Writes the buffered pairs together with a checkpoint that covers all rows added so far.
+    /// Flushes the written pairs together with a checkpoint that covers all rows added so far.
     fn flush(&mut self) -> Result<(), BuildError> {
         // Check for free space first, because the database cannot recover from a write to a full
         // disk.
         if disk_space::is_low(&self.dir) {
             return Err(BuildError::NoSpace { path: self.dir.clone() });
         }
-        self.waiting_bytes = 0;
-        let mut pairs = std::mem::take(&mut self.waiting);
+        self.step_pairs = 0;
+        self.step_bytes = 0;
         let chain = HashChain::beginning(self.applied.index);
-        pairs.extend(keys::encode_checkpoint(self.applied, chain, self.tally));
-        self.copy.put(pairs).map_err(|error| failed(&self.dir, &error))
+        let checkpoint = keys::encode_checkpoint(self.applied, chain, self.tally);
+        self.copy.put(checkpoint.into()).map_err(|error| failed(&self.dir, &error))
     }
 }
 
-/// Builds a replacement state for a running member from rows that are added one at a time. All
+/// Builds a replacement state for a running member from batches of rows. All
 /// methods block.
 pub struct RowReceiver {
     store: StoreMaintenance,
@@ -287,14 +284,17 @@ impl RowReceiver {
         Ok(Self { receiver: store.receive()?, store, tally: Tally::default() })
     }
 
-    /// Adds the next row.
+    /// Adds the next rows.
     ///
     /// # Errors
-    /// The row cannot be written.
-    pub fn add(&mut self, row: &Row) -> Result<(), TransferError> {
-        let pair = keys::encode_row(row);
-        self.tally.add(&pair.0, &pair.1);
-        self.receiver.put(pair)
+    /// The rows cannot be written.
+    pub fn add(&mut self, batch: RowBatch) -> Result<(), TransferError> {
+        self.tally.append(batch.tally);
+        batch
+            .long
+            .into_iter()
+            .try_for_each(|(key, row)| self.receiver.put_compressed(&key, row))?;
+        batch.short.into_iter().try_for_each(|pair| self.receiver.put(pair))
     }
 
     /// Adds the tables and the revision of [etcd's marker row](crate::Reader::etcd_marker), and
