@@ -4,6 +4,7 @@
 pub(crate) mod admin;
 mod clock;
 mod corrupt;
+mod cpu_limit;
 mod disk;
 pub(crate) mod member;
 pub(crate) mod mix;
@@ -41,8 +42,7 @@ pub(crate) struct InstalledFault {
     pub(crate) note: String,
     /// A task that repeats the fault until it is stopped.
     repeat: Option<Repeat>,
-    /// Control groups to remove.
-    groups: Vec<process::Group>,
+    cpu_limit: Option<cpu_limit::CpuLimit>,
     stall: Option<Stall>,
     /// For each member, the counter of the fault library before the fault.
     before: Vec<u64>,
@@ -56,7 +56,7 @@ impl InstalledFault {
             follower: 0,
             note: String::new(),
             repeat: None,
-            groups: Vec::new(),
+            cpu_limit: None,
             stall: None,
             before: Vec::new(),
         }

@@ -3,22 +3,17 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kelson_testkit::stall::{self, Stall};
 use rustix::process::{Signal, kill_process};
 
+use super::cpu_limit::{CpuLimit, Hierarchy, PERIOD_US, QUOTA_US};
 use super::{Fault, FaultTargets, InstalledFault, Repeat};
 use crate::run::Run;
 
 /// Interval at which a strobed process is paused or resumed.
 const STROBE: Duration = Duration::from_millis(150);
-
-/// The CPU controller of cgroups version 1.
-const GROUPS: &str = "/sys/fs/cgroup/cpu";
-/// CPU time per period of 100 ms, which makes 5 percent of one CPU. Unit: microseconds.
-const QUOTA_US: &str = "5000";
 
 pub(super) fn install(
     fault: Fault,
@@ -42,8 +37,7 @@ pub(super) fn install(
 }
 
 pub(super) fn undo(fault: Fault, run: &Run, installed: &mut InstalledFault) -> io::Result<()> {
-    // Dropping a group removes it.
-    installed.groups.clear();
+    installed.cpu_limit = None;
     installed.stall = None;
     let mut cluster = run.cluster.lock();
     for victim in &installed.members {
@@ -104,33 +98,14 @@ fn stall(run: &Run, member: usize, kind: &str, draw: u64) -> io::Result<Installe
     Ok(InstalledFault { stall, ..InstalledFault::noted(&[member], format!("thread {name}")) })
 }
 
-/// A control group that contains one process. Dropping it removes the group.
-#[derive(Debug)]
-pub(super) struct Group(PathBuf);
-
-impl Drop for Group {
-    fn drop(&mut self) {
-        // Only an empty group can be removed, so move its processes to the root group.
-        let members = std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
-        for pid in members.lines() {
-            std::fs::write(Path::new(GROUPS).join("cgroup.procs"), pid).ok();
-        }
-        std::fs::remove_dir(&self.0).ok();
-    }
-}
-
 fn starve(run: &Run, member: usize) -> io::Result<InstalledFault> {
     let Some(pid) = run.cluster.lock().pid(member) else {
         return Ok(InstalledFault::skipped(format!("member {member} does not run")));
     };
-    if !Path::new(GROUPS).join("cgroup.procs").exists() {
-        return Ok(InstalledFault::skipped(format!("no control groups at {GROUPS}")));
-    }
-    let path = Path::new(GROUPS).join(format!("jepsen-{}-m{member}", std::process::id()));
-    std::fs::create_dir_all(&path)?;
-    let group = Group(path);
-    std::fs::write(group.0.join("cpu.cfs_quota_us"), QUOTA_US)?;
-    std::fs::write(group.0.join("cgroup.procs"), pid.as_raw_nonzero().to_string())?;
-    let note = format!("{QUOTA_US} of 100000 microseconds by a control group");
-    Ok(InstalledFault { groups: vec![group], ..InstalledFault::noted(&[member], note) })
+    let Some(hierarchy) = Hierarchy::find() else {
+        return Ok(InstalledFault::skipped("/sys/fs/cgroup has no CPU controller".to_owned()));
+    };
+    let cpu_limit = Some(CpuLimit::apply(hierarchy, pid.as_raw_nonzero().get().unsigned_abs())?);
+    let note = format!("{QUOTA_US} of {PERIOD_US} microseconds by a control group");
+    Ok(InstalledFault { cpu_limit, ..InstalledFault::noted(&[member], note) })
 }
