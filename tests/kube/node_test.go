@@ -103,9 +103,9 @@ func isOnNode(t *testing.T) bool {
 	command.Stdout, command.Stderr = os.Stdout, os.Stderr
 	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	err = command.Run()
-	// Only control groups without processes can be removed.
-	for _, pattern := range []string{"/sys/fs/cgroup/*/k8s.io/*", "/sys/fs/cgroup/*/k8s.io"} {
-		groups, _ := filepath.Glob(pattern)
+	// Only control groups without processes can be removed. cgroup v1 has a directory for each controller, and cgroup v2 does not.
+	for _, pattern := range []string{"*/k8s.io/*", "*/k8s.io", "k8s.io/*", "k8s.io"} {
+		groups, _ := filepath.Glob("/sys/fs/cgroup/" + pattern)
 		for _, group := range groups {
 			_ = syscall.Rmdir(group)
 		}
