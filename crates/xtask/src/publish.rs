@@ -120,6 +120,7 @@ fn push_image(to: &str) -> Result<(), String> {
         index.args(["--manifest", &name]);
     }
     run_command(&mut index)?;
+    run_command(crane("tag")?.args([&image, &dist::image_tag()?]))?;
     let digest = capture(crane("digest")?.arg(&image))?;
     write(&folder().join(IMAGE_FILE), &format!("{image}@{}\n", digest.trim()))?;
     dist::write_checksums(&folder())

@@ -44,6 +44,25 @@ impl Target {
         }
         Ok(Self { triple: triple.to_string(), architecture })
     }
+
+    fn is_native(&self) -> bool {
+        self.triple.starts_with(std::env::consts::ARCH)
+    }
+
+    /// The command that runs this tool of the GNU toolchain for the target.
+    pub(super) fn tool(&self, name: &str) -> String {
+        if self.is_native() {
+            name.to_owned()
+        } else {
+            format!("{}-{name}", self.triple.replace("-unknown", ""))
+        }
+    }
+
+    /// The directory in which cargo puts the builds for the target.
+    pub(super) fn build_directory(&self) -> PathBuf {
+        let all = std::env::var_os("CARGO_TARGET_DIR");
+        all.map_or_else(|| root().join("target"), Into::into).join(&self.triple)
+    }
 }
 
 /// One field of `rustc -vV`.
@@ -72,8 +91,8 @@ pub(super) fn build(target: &Target, crates: &Crates, revision: &str) -> Result<
         &target.triple,
     ]);
     let linker = format!("CARGO_TARGET_{}_LINKER", target.triple.to_uppercase().replace('-', "_"));
-    if !target.triple.starts_with(std::env::consts::ARCH) && std::env::var_os(&linker).is_none() {
-        cargo.env(linker, target.triple.replace("-unknown", "") + "-gcc");
+    if !target.is_native() && std::env::var_os(&linker).is_none() {
+        cargo.env(linker, target.tool("gcc"));
     }
     cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     // With another value from the environment, the same commit would give other bytes.
@@ -82,41 +101,47 @@ pub(super) fn build(target: &Target, crates: &Crates, revision: &str) -> Result<
     cargo.env("SOURCE_DATE_EPOCH", "0");
     cargo.env("KELSON_GIT_SHA", revision);
     run_command(cargo.current_dir(root()))?;
-    let folder =
-        std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), Into::into);
-    Ok(folder.join(&target.triple).join("dist/kelson"))
+    Ok(target.build_directory().join("dist/kelson"))
+}
+
+/// Refuses a file that is not a static binary for the target.
+pub(super) fn demand_static(target: &Target, path: &Path) -> Result<(), String> {
+    let bytes = std::fs::read(path).map_err(|e| format!("read {}: {e}", path.display()))?;
+    check(&bytes, target).map_err(|reason| format!("{}: {reason}", path.display()))
 }
 
 /// Reads the binary and finds out what packages say about it.
 pub(super) fn read(target: Target, path: &Path) -> Result<Binary, String> {
     let bytes = std::fs::read(path).map_err(|e| format!("read {}: {e}", path.display()))?;
-    check(&bytes, &target).map_err(|reason| format!("{}: {reason}", path.display()))?;
     let c_library = if target.triple.contains("musl") {
         "musl".to_string()
     } else {
         // A C library for another architecture may have another version.
         let version = capture(Command::new("getconf").arg("GNU_LIBC_VERSION")).unwrap_or_default();
-        if target.triple.starts_with(std::env::consts::ARCH) && !version.is_empty() {
+        if target.is_native() && !version.is_empty() {
             version.trim().to_string()
         } else {
             "glibc".to_string()
         }
     };
-    let versions = root().join("crates/config/src/version.rs");
-    let versions = std::fs::read_to_string(&versions)
-        .map_err(|e| format!("read {}: {e}", versions.display()))?;
     Ok(Binary {
         bytes,
         target,
         toolchain: Toolchain { c_library, rust: of_compiler("release")? },
-        etcd_version: etcd_version(&versions)?,
+        etcd_version: etcd_version()?,
         kelson_version: env!("CARGO_PKG_VERSION").to_string(),
     })
 }
 
 /// The etcd version that the server reports, from its source: a binary for another architecture
 /// cannot be asked.
-fn etcd_version(source: &str) -> Result<String, String> {
+pub(super) fn etcd_version() -> Result<String, String> {
+    let path = root().join("crates/config/src/version.rs");
+    let source = std::fs::read_to_string(&path);
+    etcd_version_in(&source.map_err(|e| format!("read {}: {e}", path.display()))?)
+}
+
+fn etcd_version_in(source: &str) -> Result<String, String> {
     let rest = source.split_once("pub const ETCD_VERSION: &str = \"").map(|(_, rest)| rest);
     rest.and_then(|rest| rest.split_once('"'))
         .map(|(version, _)| version.to_string())
@@ -154,10 +179,9 @@ mod tests {
 
     #[test]
     fn the_version_comes_from_the_source_of_the_server() {
-        let source = std::fs::read_to_string(root().join("crates/config/src/version.rs"));
-        let version = etcd_version(&source.expect("version.rs")).expect("a version");
+        let version = etcd_version().expect("a version");
         assert!(version.starts_with("3.") && version.split('.').count() == 3, "{version}");
-        assert!(etcd_version("pub const OTHER: &str = \"1\";").is_err());
+        assert!(etcd_version_in("pub const OTHER: &str = \"1\";").is_err());
     }
 
     #[test]

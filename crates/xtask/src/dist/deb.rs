@@ -4,7 +4,7 @@
 use md5::{Digest, Md5};
 
 use super::archive::{Content, Entry, ar, gzip, tar, with_parents};
-use super::{BINARIES, Release, manual};
+use super::{BINARIES, Release, manual, size};
 
 pub(super) fn file_name(release: &Release) -> String {
     let version = &release.binary.kelson_version;
@@ -29,7 +29,7 @@ pub(super) fn package(release: &Release) -> Result<Vec<u8>, String> {
     // dpkg expects these files in this order.
     let members =
         [("debian-binary", &b"2.0\n"[..]), ("control.tar.gz", &controls), ("data.tar.gz", &files)];
-    Ok(ar(&members, release.time))
+    size::DEB.check(ar(&members, release.time))
 }
 
 fn files(release: &Release) -> Result<Vec<Entry<'_>>, String> {

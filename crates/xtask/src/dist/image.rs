@@ -4,11 +4,20 @@
 use serde_json::{Value, json};
 
 use super::archive::{Entry, gzip, tar, with_parents};
-use super::{BINARIES, Release, sha256};
+use super::{BINARIES, Release, sha256, size};
+
+const REPOSITORY: &str = "localhost/kelson/etcd";
 
 /// The name that `podman load` and `docker load` give to the image.
 pub(super) fn name(release: &Release) -> String {
-    format!("localhost/kelson/etcd:v{}", release.binary.etcd_version)
+    format!("{REPOSITORY}:v{}", release.binary.etcd_version)
+}
+
+/// A tag that names both versions, such as `3.7.5-kelson.0.5.0`. kubeadm reads the tag as etcd's semantic
+/// version, and does not upgrade to a lower one. In that order, this tag is higher than kubeadm's own
+/// `3.7.5-0`, and higher than the tags of earlier Kelson versions.
+pub(super) fn tag(etcd_version: &str, kelson_version: &str) -> String {
+    format!("{etcd_version}-kelson.{kelson_version}")
 }
 
 /// The whole archive.
@@ -37,9 +46,13 @@ pub(super) fn archive(release: &Release) -> Result<Vec<u8>, String> {
         "mediaType": "application/vnd.oci.image.index.v1+json",
         "manifests": [listed],
     });
+    // Only Docker's list gets the second name: skopeo refuses an index with two entries unless its user
+    // selects one.
+    let tag = tag(&release.binary.etcd_version, &release.binary.kelson_version);
+    let names = [name(release), format!("{REPOSITORY}:{tag}")];
     // Docker before version 25 reads only this file.
     let for_docker = json!([{
-        "Config": config.path(), "RepoTags": [name(release)], "Layers": [layer.path()],
+        "Config": config.path(), "RepoTags": names, "Layers": [layer.path()],
     }]);
     let mut entries = vec![
         Entry::file("oci-layout", 0o644, b"{\"imageLayoutVersion\":\"1.0.0\"}".to_vec()),
@@ -49,7 +62,7 @@ pub(super) fn archive(release: &Release) -> Result<Vec<u8>, String> {
     for blob in [layer, config, manifest] {
         entries.push(Entry::file(&blob.path(), 0o644, blob.bytes));
     }
-    tar("", &with_parents(entries), release.time)
+    size::IMAGE.check(tar("", &with_parents(entries), release.time)?)
 }
 
 /// One file of the image store, named by its digest.
@@ -159,6 +172,10 @@ mod tests {
         };
         let parse = |bytes: Vec<u8>| serde_json::from_slice::<Value>(&bytes).expect("JSON");
         let index = parse(std::fs::read(folder.path().join("index.json")).expect("an index"));
+        assert_eq!(index["manifests"].as_array().map(Vec::len), Some(1));
+        let for_docker = parse(std::fs::read(folder.path().join("manifest.json")).expect("a list"));
+        let names = ["localhost/kelson/etcd:v3.9.1", "localhost/kelson/etcd:3.9.1-kelson.0.4.2"];
+        assert_eq!(for_docker[0]["RepoTags"], json!(names));
         let manifest = parse(read(&index["manifests"][0]));
         let config = parse(read(&manifest["config"]));
         assert_eq!(config["config"]["Cmd"], json!(["/usr/local/bin/etcd"]));

@@ -9,8 +9,10 @@ mod authorities;
 mod binary;
 mod crates;
 mod deb;
+mod debug_info;
 mod image;
 mod manual;
+mod size;
 mod tarball;
 
 use std::path::{Path, PathBuf};
@@ -20,7 +22,8 @@ use binary::{Binary, Target};
 use sha2::{Digest, Sha256};
 
 use self::authorities::Authorities;
-use crate::binaries::root;
+use self::debug_info::Split;
+use crate::binaries::{VERSION, root};
 use crate::peers::capture;
 
 /// The names under which the binary is installed: it is also etcd's server and both of its tools.
@@ -67,7 +70,8 @@ impl Release {
 #[derive(clap::Args)]
 pub(crate) struct Request {
     /// tar: kelson, etcd, etcdctl and etcdutl as static binaries. deb: a package for Debian and Ubuntu. image: a
-    /// container image. sbom: the crates that the binary consists of (CycloneDX)
+    /// container image. sbom: the crates that the binary consists of (CycloneDX). debug: the debug information of
+    /// the binary
     #[arg(value_parser = ARTIFACTS, default_values = ARTIFACTS)]
     artifacts: Vec<String>,
     /// Build for this target, such as aarch64-unknown-linux-gnu
@@ -78,7 +82,7 @@ pub(crate) struct Request {
     bin: Option<PathBuf>,
 }
 
-const ARTIFACTS: [&str; 4] = ["tar", "deb", "image", "sbom"];
+const ARTIFACTS: [&str; 5] = ["tar", "deb", "image", "sbom", "debug"];
 
 impl Default for Request {
     fn default() -> Self {
@@ -102,7 +106,17 @@ pub(crate) fn demand_commit() -> Result<(), String> {
 /// Builds the binary of the packages for this machine.
 pub(crate) fn static_binary() -> Result<PathBuf, String> {
     let target = Target::choose(None)?;
-    binary::build(&target, &crates::linked(&target.triple)?, &product_commit()?)
+    let built = binary::build(&target, &crates::linked(&target.triple)?, &product_commit()?)?;
+    Ok(split(&built, &target)?.binary)
+}
+
+fn split(built: &Path, target: &Target) -> Result<Split, String> {
+    debug_info::split(built, target, &target.build_directory().join("packaged"))
+}
+
+/// The image tag that names both etcd's and Kelson's version.
+pub(crate) fn image_tag() -> Result<String, String> {
+    Ok(image::tag(&binary::etcd_version()?, VERSION))
 }
 
 /// The last commit that changes the product. The binary names this one, so that a later commit of
@@ -127,11 +141,14 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
     let target = Target::choose(request.target.as_deref())?;
     let crates = crates::linked(&target.triple)?;
     let revision = git(&["rev-parse", "--short=7", "HEAD"])?;
-    let path = match request.bin {
+    let built = match request.bin {
         Some(path) => path,
         None => binary::build(&target, &crates, &product_commit()?)?,
     };
+    binary::demand_static(&target, &built)?;
+    let Split { binary: path, debug_file } = split(&built, &target)?;
     let binary = binary::read(target, &path)?;
+    size::BINARY.check(&binary.bytes)?;
     let time = git(&["log", "-1", "--format=%ct"])?;
     let time: u64 = time.parse().map_err(|e| format!("time of the commit {time:?}: {e}"))?;
     let date = jiff::Timestamp::from_second(time.cast_signed()).unwrap_or_default();
@@ -154,6 +171,11 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
             "tar" => (format!("{name}.tar.gz"), tarball::archive(&release)?),
             "deb" => (deb::file_name(&release), deb::package(&release)?),
             "image" => (format!("{name}.oci.tar"), image::archive(&release)?),
+            "debug" => {
+                let bytes = std::fs::read(&debug_file)
+                    .map_err(|e| format!("read {}: {e}", debug_file.display()))?;
+                (debug_info::file_name(&release.binary.target), bytes)
+            }
             _ => {
                 let bill =
                     crates::bill_of_materials(&crates, &release.binary.toolchain, &release.date)?;

@@ -2,7 +2,7 @@
 //! unpack the files by those names.
 
 use super::archive::{Entry, gzip, tar, with_parents};
-use super::{BINARIES, Release};
+use super::{BINARIES, Release, size};
 
 pub(super) fn archive(release: &Release) -> Result<Vec<u8>, String> {
     let readme = release.template("tarball/README.md")?;
@@ -23,7 +23,7 @@ pub(super) fn archive(release: &Release) -> Result<Vec<u8>, String> {
     let binary = release.binary.bytes.as_slice();
     entries.extend(of_etcd.map(|name| Entry::file(&path(name), 0o755, binary)));
     entries.push(Entry::hard_link(&path(own), &path("etcd")));
-    gzip(&tar("", &with_parents(entries), release.time)?)
+    size::TARBALL.check(gzip(&tar("", &with_parents(entries), release.time)?)?)
 }
 
 #[cfg(test)]
