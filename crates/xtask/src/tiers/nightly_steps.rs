@@ -176,6 +176,8 @@ fn operations(scope: &Scope) -> Result<(), String> {
 }
 
 fn mutants(scope: &Scope) -> Result<(), String> {
+    // Some mutants are detected by tests that run etcd.
+    peers::ensure()?;
     mutants::build()?;
     let server = binaries::build_all()?;
     run_command(Command::new(server.with_file_name("jepsen")).arg("mutants"))?;
