@@ -1,4 +1,5 @@
-# The third tier of CONTRIBUTING.md, each day and for each release. It has parts, because a job ends after six hours.
+# The third tier of CONTRIBUTING.md, each day and for each release. It runs in parts, because each job is limited
+# to six hours and to the disk of one runner.
 name: nightly
 
 on:
@@ -10,6 +11,9 @@ on:
 permissions:
   contents: read
 
+env:
+  CARGO_INCREMENTAL: "0"
+
 jobs:
   nightly:
     runs-on: ubuntu-24.04
@@ -18,21 +22,38 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - part: packages promises crates members shim etcd
-          - part: simulation soak faults doctor clients kube kube-integration kube-migration kube-failover kube-undelete status-page
-          - part: migrations upgrade operator mutants fuzzers failpoints benches
+          - part: packages promises crates
+          - part: members shim etcd
+          - part: simulation soak faults doctor clients
+          - part: kube kube-integration kube-migration kube-failover kube-undelete status-page
+          - part: migrations upgrade operator
+          - part: mutants fuzzers failpoints benches
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # The test of upgrades builds the last release.
           fetch-depth: 0
           persist-credentials: false
+      - uses: ./.github/actions/runner
       - uses: ./.github/actions/toolchains
-      - uses: mamba-org/setup-micromamba@v2
-      - run: sudo apt-get update && sudo apt-get install -y strace xfsprogs age maven
-      - run: rustup toolchain install nightly --profile minimal
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask nightly ${{ matrix.part }}
-      - uses: actions/upload-artifact@v4
+      - uses: mamba-org/setup-micromamba@v3
+      - run: sudo apt-get update && sudo apt-get install -y strace xfsprogs age
+      - if: contains(matrix.part, 'fuzzers')
+        run: rustup toolchain install nightly --profile minimal --no-self-update
+      # xtask would download this package with apt, but Ubuntu has another release.
+      - name: Unpack etcd 3.4.23 of Debian 12
+        if: contains(matrix.part, 'migrations')
+        run: |
+          mkdir -p target/releases/v3.4.23
+          docker run --rm --volume "$PWD/target/releases/v3.4.23:/release" --workdir /tmp debian:12 sh -ec '
+            apt-get update -qq
+            apt-get download "etcd-server=3.4.23-*"
+            dpkg-deb --extract etcd-server_*.deb files
+            cp files/usr/bin/etcd /release'
+      - run: .github/as-root cargo xtask nightly ${{ matrix.part }}
+        # Leaves time to upload the report.
+        timeout-minutes: 340
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: nightly-report-${{ strategy.job-index }}

@@ -20,14 +20,15 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # `go vet` takes the files that are newer than a commit.
           fetch-depth: 0
           persist-credentials: false
+      - uses: ./.github/actions/runner
       - uses: ./.github/actions/toolchains
-      - uses: mamba-org/setup-micromamba@v2
-      - uses: actions/cache@v4
+      - uses: mamba-org/setup-micromamba@v3
+      - uses: actions/cache@v6
         with:
           path: |
             target/debug
@@ -43,9 +44,9 @@ jobs:
       # A restored build is newer than the checkout.
       - run: mkdir -p target && git ls-files -z '*.rs' | xargs -0 touch
       - name: Pre-commit checks and CI
-        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
+        run: .github/as-root .ci/run
       - name: kube-apiserver
-        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask ci kube
+        run: .github/as-root cargo xtask ci kube
       - name: Let the cache read what root has built
         run: sudo chown -R "$USER" target ~/.cache ~/.cargo ~/go
 
@@ -53,7 +54,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: ./.github/actions/toolchains

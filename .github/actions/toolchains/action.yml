@@ -5,17 +5,17 @@ runs:
   steps:
     - run: rustup toolchain install 1.100 --profile default --no-self-update && rustup default 1.100
       shell: bash
-    - uses: actions/setup-go@v6
+    - uses: actions/setup-go@v7
       with:
         go-version: "1.27"
         cache: false
-    - uses: actions/setup-java@v5
+    - uses: actions/setup-java@v6
       with:
         distribution: temurin
         java-version: "25"
     - uses: actions/setup-node@v7
       with:
         node-version: "26"
-    - uses: actions/setup-python@v6
+    - uses: actions/setup-python@v7
       with:
         python-version: "3.15"
