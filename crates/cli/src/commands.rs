@@ -18,8 +18,8 @@ type Runner = fn(&[String]) -> ExitCode;
 
 /// The commands that parse their own command line, and are in no tree with others.
 const SINGLE: [(&str, &str, Runner); 11] = [
-    ("lab", "Starts a cluster on this machine, to try out.", |words| kelson_lab::run(&words[1..])),
-    ("bench", "Measures how fast a cluster is.", |words| bench::run(&words[1..])),
+    ("lab", "Starts a test cluster on this machine.", |words| kelson_lab::run(&words[1..])),
+    ("bench", "Measures the throughput and latency of a cluster.", |words| bench::run(&words[1..])),
     ("backup", "Lists, verifies and restores the backups of a cluster.", |words| {
         backup::run(&words[1..])
     }),
@@ -30,26 +30,28 @@ const SINGLE: [(&str, &str, Runner); 11] = [
     ("readdress", "Recovers a cluster whose members all have new addresses.", |words| {
         recover::run_readdress(&words[1..])
     }),
-    ("preflight", "Says whether a running etcd can be migrated.", preflight::run),
+    ("preflight", "Checks whether a running etcd can be migrated.", preflight::run),
     ("finalize", "Ends the rollback window after a migration.", finalize::run),
     ("hand-back", "Begins the rollback of a member to etcd.", hand_back::run),
-    ("mirror", "Lets one cluster follow another.", |words| mirror::run(&words[1..])),
+    ("mirror", "Copies every revision of one running cluster to another.", |words| {
+        mirror::run(&words[1..])
+    }),
     ("log", "Shows the Raft log of a member.", |words| log::run(&words[1..])),
 ];
 
 /// The commands of daily work, each with a summary that keeps `kelson --help` within 80 columns.
 const DAILY: [(&str, &str); 11] = [
-    ("lab", "Starts a cluster on this machine, to try out."),
+    ("lab", "Starts a test cluster on this machine."),
     ("get", "Reads keys."),
     ("put", "Writes a key."),
     ("member", "Lists and changes the members of a cluster."),
-    ("top", "Shows the members, what fills them and what slows them."),
-    ("doctor", "Names each problem with its fix."),
+    ("top", "Shows the members, their space usage and their load."),
+    ("doctor", "Reports the problems of a cluster, and how to fix them."),
     ("history", "Shows the versions of a key or of a Kubernetes object."),
-    ("undo", "Brings back deleted or changed Kubernetes objects."),
+    ("undo", "Restores deleted or changed Kubernetes objects."),
     ("backup", "Lists, verifies and restores backups."),
     ("recover", "Recovers from quorum loss, or rejoins a member."),
-    ("preflight", "Says whether a running etcd can be migrated."),
+    ("preflight", "Checks whether a running etcd can be migrated."),
 ];
 
 /// Runs the command that the arguments name. All of etcd's own arguments begin with a dash, so none of
@@ -72,7 +74,8 @@ pub(crate) fn run(binary: &str, arguments: &[String]) -> Option<ExitCode> {
 fn groups() -> [(&'static str, Vec<Command>); 4] {
     let of = |tree: Command| tree.get_subcommands().cloned().collect();
     let single = SINGLE.map(|(name, about, _)| Command::new(name).about(about));
-    let whole = Command::new("ctl").about("Is etcdctl, which also takes flags before its command.");
+    let whole =
+        Command::new("ctl").about("Runs as etcdctl, which also accepts flags before the command.");
     let requests = Vec::from_iter(std::iter::once(whole).chain(etcdctl::short_commands()));
     let mut files: Vec<Command> = of(etcdutl::tree());
     files.retain(|tool| requests.iter().all(|request| request.get_name() != tool.get_name()));
@@ -80,7 +83,7 @@ fn groups() -> [(&'static str, Vec<Command>); 4] {
         ("Whole clusters", single.into()),
         ("Diagnostics", of(diagnostics::tree())),
         ("The commands of etcdctl", requests),
-        ("The files of a member that does not run", files),
+        ("Tools for the files of a stopped member", files),
     ]
 }
 
@@ -119,7 +122,7 @@ fn list() -> String {
         }
         text += "\n";
     }
-    text + "'kelson COMMAND --help' says more.\n"
+    text + "'kelson COMMAND --help' explains a command.\n"
 }
 
 /// For a command line that a member refuses: the command that it may mean, if there is one.
@@ -157,7 +160,7 @@ pub(crate) fn hint(arguments: &[String], is_kelson: bool) -> Option<String> {
     }
     Some(match etcdctl::args::nearest_command(&tree, first) {
         near if near.is_empty() => {
-            format!("Error: unknown command {first:?}; 'kelson help commands' lists all")
+            format!("Error: unknown command {first:?}; 'kelson help commands' lists all commands")
         }
         near => format!("Error: unknown command {first:?}; did you mean 'kelson {near}'?"),
     })

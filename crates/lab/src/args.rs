@@ -29,28 +29,28 @@ const DRILL_VALUES: [&str; 2] = ["dir", "base-port"];
 
 /// The text of `kelson lab --help`.
 pub(crate) const HELP: &str = "\
-A cluster on this machine: members as processes of this binary, data in one directory.
+Runs a test cluster on this machine. Each member is a process, and all data is in one directory.
 
 Usage:
 
-  kelson lab [flags] [-- server flags]   start a lab, or bring back the one in the directory
-  kelson lab [--dir DIR] COMMAND         talk to the running lab from another shell
-  kelson lab drill [NAME|all] [--json]   play a bad day on a new cluster; without NAME, list them
+  kelson lab [flags] [-- server flags]   start a new lab, or restart the lab in the directory
+  kelson lab [--dir DIR] COMMAND         control the running lab from another shell
+  kelson lab drill [NAME|all] [--json]   simulate an emergency; without NAME, list the drills
 
 Flags:
 
-  --members 3         members of a new lab, 1 to 9; odd numbers are what you want
+  --members 3         members of a new lab, 1 to 9; use an odd number
   --dir 'kelson-lab'  the directory with data, logs, certificates and the control socket
-  --tls               make a CA and certificates; clients and members must show theirs
-  --base-port 23790   member n takes four ports from here + 10 * (n - 1) on 127.0.0.1:
-                      clients, peers as advertised, peers behind the lab's links, metrics
+  --tls               create a CA and certificates, and require them from clients and members
+  --base-port 23790   member n uses four ports of 127.0.0.1, starting at this port + 10 * (n - 1):
+                      clients, advertised peer port, peer port behind the lab's proxy, metrics
   --server-bin PATH   run this server instead, Kelson or etcd
-  --reset             stop remembering: delete what a lab left in the directory and start over
-  --plain             lines instead of the live view, also in a terminal
+  --reset             delete the data and settings of the lab in the directory, and start over
+  --plain             print plain lines instead of the live view, even in a terminal
   -h, --help          this text
 
-What stands behind -- goes to every member as it is, e.g. -- --heartbeat-interval=50.
-The directory remembers all of this; a lab that is started again needs only --dir.
+Flags after -- are passed to every member unchanged, e.g. -- --heartbeat-interval=50.
+The settings are saved in the directory, so restarting a lab needs only --dir.
 
 Commands (MEMBER is m2, 2, or the word leader):
 
@@ -58,23 +58,23 @@ Commands (MEMBER is m2, 2, or the word leader):
   lines               the status page, and lines to copy for the client and kube-apiserver
   wait                return once all members serve and follow one leader
   kill MEMBER         end its process at once (SIGKILL)
-  stop MEMBER         let it stop in order (SIGTERM)
-  start [MEMBER]      start it after kill or stop, or all that do not run
-  restart MEMBER      stop it in order, then start it
+  stop MEMBER         stop it gracefully (SIGTERM)
+  start [MEMBER]      start it after kill or stop; without MEMBER, start all stopped members
+  restart MEMBER      stop it gracefully, then start it
   pause MEMBER        freeze its process (SIGSTOP)
-  resume MEMBER       let it go on
+  resume MEMBER       resume its process
   isolate MEMBER      cut it off from all other members; clients still reach it
-  heal [MEMBER]       end its isolation, or everyone's
-  slow-disk MEMBER MS make each sync of its log take longer, until 0 or its next start
+  heal [MEMBER]       end its isolation; without MEMBER, end all isolations
+  slow-disk MEMBER MS delay each sync of its log by MS milliseconds, until you set 0 or it restarts
   add [--learner]     add a member: a learner first, promoted once it has caught up;
-                      with --learner it stays one
+                      with --learner, it stays a learner
   promote MEMBER      make a learner a voting member
   remove MEMBER       take it out of the cluster and delete its data
-  quit                stop all members in order and end the lab; the data stays
+  quit                stop all members gracefully and end the lab; the data is kept
 
 Without a terminal, or with --plain, the same commands are read from standard input.
-A drill makes its own directory, in that for temporary files or in DIR, and deletes it in the end,
-unless it fails or has --keep. It takes free ports, or those from --base-port on.
+A drill creates its own directory in DIR or in the temporary directory. It deletes the directory
+afterwards, unless the drill fails or you pass --keep. It uses free ports, or ports from --base-port on.
 When the lab itself is killed, its members are killed with it.
 ";
 
@@ -159,7 +159,9 @@ pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
             base_port: options.base_port,
         };
         return match starting {
-            Some(flag) => Err(format!("{flag} starts a lab; a drill starts its own")),
+            Some(flag) => {
+                Err(format!("{flag} applies to starting a lab; a drill starts its own lab"))
+            }
             None => Ok(LabInvocation::Drill(drills)),
         };
     }
@@ -167,7 +169,9 @@ pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
     let line = [vec![word.to_owned()], rest].concat().join(" ");
     LabCommand::parse(&line)?;
     match starting {
-        Some(flag) => Err(format!("{flag} starts a lab; it cannot go with '{line}'")),
+        Some(flag) => {
+            Err(format!("{flag} applies to starting a lab; it cannot be combined with '{line}'"))
+        }
         None => Ok(LabInvocation::Tell { dir: options.dir, line }),
     }
 }
@@ -246,7 +250,7 @@ fn checked_server_flags(flags: &[String]) -> Result<Vec<String>, String> {
     for flag in flags {
         let name = flag.trim_start_matches('-').split('=').next().unwrap_or_default();
         if RESERVED_FLAGS.contains(&name) {
-            return Err(format!("--{name} is the lab's own business; leave it out"));
+            return Err(format!("the lab sets --{name} itself; remove that flag"));
         }
     }
     Ok(flags.to_vec())
@@ -299,12 +303,12 @@ mod tests {
             ("--members ten", "from 1 to 9"),
             ("--base-port 65000", "--base-port"),
             ("--tls=maybe", "on or off"),
-            ("--reset kill m1", "--reset starts a lab"),
-            ("--tls drill restore", "--tls starts a lab"),
+            ("--reset kill m1", "--reset applies to starting a lab"),
+            ("--tls drill restore", "--tls applies to starting a lab"),
             ("drill restart", "no drill 'restart'"),
             ("kil m1", "no command 'kil'"),
             ("kill", "kill needs a member"),
-            ("-- --name=x", "--name is the lab's"),
+            ("-- --name=x", "the lab sets --name itself"),
         ] {
             let error = parse_of(line).expect_err(line);
             assert!(error.contains(part), "{line}: {error}");

@@ -8,11 +8,11 @@ use clap::{Arg, ArgMatches, Command};
 use kelson_commands::etcdctl::args::{duration, global_flags, number, switch, text};
 
 const ABOUT: &str = "\
-Measures a cluster of etcd or Kelson.
+Benchmarks an etcd or Kelson cluster.
 
-The commands and flags are those of etcd's tool `benchmark`, and `kube` is new. The client itself costs 1 to 3 us of \
-CPU time per request, so that even on one machine the server is the limit. The keys stay in the cluster: do not \
-measure one that matters.";
+The commands and flags are those of etcd's tool `benchmark`, plus the command `kube`. The client \
+uses only 1 to 3 us of CPU time per request, so the server is the bottleneck even if both share a \
+machine. The benchmark does not delete the keys that it writes, so do not run it against a production cluster.";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -69,13 +69,13 @@ pub(super) fn root() -> Command {
         if flag.get_id() == "write-out" { flag.help("simple or json") } else { flag }
     });
     let own = [
-        number("clients", "requests at the same time").default_value("1"),
+        number("clients", "number of concurrent requests").default_value("1"),
         number("conns", "connections").default_value("1"),
         number("threads", "threads of this client").default_value("1"),
         switch("target-leader", "connect only to the leader"),
-        text("pids", "LIST", "local processes of the servers, to measure their CPU time"),
-        duration("settle", "0s", "count that time until so long after the last request"),
-        text("label", "TEXT", "a name for the result, which JSON and plots show"),
+        text("pids", "LIST", "process ids of local servers, to measure their CPU time"),
+        duration("settle", "0s", "keep measuring CPU time for this long after the last request"),
+        text("label", "TEXT", "name of the result in JSON output and plots"),
     ];
     Command::new("kelson bench")
         .about(ABOUT)
@@ -101,15 +101,19 @@ pub(super) fn root() -> Command {
 /// Flags for the number of calls. Their names differ with `watch`.
 fn amount(command: Command, total: (&'static str, &'static str), rate: &'static str) -> Command {
     command
-        .arg(number(total.0, "requests in all").default_value(total.1))
-        .arg(number(rate, "most requests per second; 0: no limit").default_value("0"))
-        .arg(duration("duration", "0s", "end after this time, whatever the number of requests"))
+        .arg(number(total.0, "total number of requests").default_value(total.1))
+        .arg(number(rate, "maximum requests per second; 0 means no limit").default_value("0"))
+        .arg(duration(
+            "duration",
+            "0s",
+            "stop after this time, regardless of the number of requests",
+        ))
 }
 
 fn sizes(command: Command, key: &'static str, value: &'static str) -> Command {
     command
-        .arg(number("key-size", "bytes of a key").default_value(key))
-        .arg(number("val-size", "bytes of a value").default_value(value))
+        .arg(number("key-size", "key size in bytes").default_value(key))
+        .arg(number("val-size", "value size in bytes").default_value(value))
 }
 
 fn key_space(command: Command) -> Command {
@@ -119,9 +123,12 @@ fn key_space(command: Command) -> Command {
 fn put() -> Command {
     let command = Command::new("put").about("Puts keys.");
     key_space(sizes(amount(command, ("total", "10000"), "rate"), "8", "8"))
-        .arg(switch("sequential-keys", "take the keys in turn, not at random"))
+        .arg(switch("sequential-keys", "use the keys in sequence instead of at random"))
         .arg(duration("compact-interval", "0s", "compact the history at this interval"))
-        .arg(number("compact-index-delta", "revisions that stay").default_value("1000"))
+        .arg(
+            number("compact-index-delta", "number of revisions that each compaction keeps")
+                .default_value("1000"),
+        )
 }
 
 fn consistency() -> Arg {
@@ -132,13 +139,13 @@ fn consistency() -> Arg {
 
 fn range() -> Command {
     let command = Command::new("range")
-        .about("Reads a key or a range, or random keys of `put`.")
+        .about("Reads a key, a range, or random keys that `put` has written.")
         .arg(Arg::new("from").value_name("KEY").required_unless_present("key-space-size"))
         .arg(Arg::new("end").value_name("END"))
         .arg(number("key-space-size", "read one of this many keys that `put` has written"))
-        .arg(number("key-size", "bytes of such a key").default_value("8"))
+        .arg(number("key-size", "size of those keys in bytes").default_value("8"))
         .arg(consistency())
-        .arg(number("limit", "most keys per request; 0: no limit").default_value("0"))
+        .arg(number("limit", "maximum keys per request; 0 means no limit").default_value("0"))
         .arg(switch("count-only", "return only the number of keys"));
     amount(command, ("total", "10000"), "rate")
 }
@@ -157,13 +164,13 @@ fn txn_mixed() -> Command {
         .arg(text("rw-ratio", "NUMBER", "reads per put").default_value("1"))
         .arg(consistency())
         .arg(text("end-key", "KEY", "read only the keys before this one").default_value(""))
-        .arg(number("limit", "most keys per read").default_value("1000"))
+        .arg(number("limit", "maximum keys per read").default_value("1000"))
 }
 
 fn watch() -> Command {
     let command = Command::new("watch").about("Puts watched keys, and waits for all events.");
     key_space(sizes(amount(command, ("put-total", "1000"), "put-rate"), "32", "8"))
-        .arg(switch("sequential-keys", "take the keys in turn, not at random"))
+        .arg(switch("sequential-keys", "use the keys in sequence instead of at random"))
         .arg(number("streams", "watch streams").default_value("10"))
         .arg(number("watch-per-stream", "watchers per stream").default_value("100"))
         .arg(number("watched-key-total", "number of watched keys").default_value("1"))
@@ -177,7 +184,7 @@ fn watch_latency() -> Command {
         .mut_arg("put-rate", |flag| flag.default_value("100"))
         .arg(number("streams", "watch streams").default_value("10"))
         .arg(number("watchers-per-stream", "watchers per stream").default_value("10"))
-        .arg(switch("prevkv", "events have the value from before"))
+        .arg(switch("prevkv", "include the previous value in each event"))
 }
 
 fn watch_get() -> Command {
@@ -196,43 +203,56 @@ fn lease_keepalive() -> Command {
 
 fn kube() -> Command {
     let command = Command::new("kube").about(
-        "Does what kube-apiservers do: updates objects if their revision is the known one, beside \
-         watchers of all objects, lists, and events with a lease. With --nodes, it replays a whole \
-         cluster of that size on a fixed schedule, for 11 minutes or --duration, and checks all events \
-         and a sample of the values.",
+        "Simulates the load of kube-apiservers: conditional updates of objects, watchers of all \
+         objects, lists, and events with a lease. With --nodes, replays the load of a whole \
+         cluster of that size on a fixed schedule, for 11 minutes or --duration, and checks all \
+         events and a sample of the values.",
     );
     let replay = [
-        text("values", "KIND", "random ones do not compress, as with encryption at rest")
-            .value_parser(["real", "random"])
-            .default_value("real"),
-        duration("cycle", "5m", "time between two compactions; checks of caches follow it"),
-        text("plot", "FILE", "where the plot goes; empty: nowhere").default_value("replay.svg"),
+        text(
+            "values",
+            "KIND",
+            "random values do not compress, like values that are encrypted at rest",
+        )
+        .value_parser(["real", "random"])
+        .default_value("real"),
+        duration("cycle", "5m", "interval of the compactions, and of the cache consistency checks"),
+        text("plot", "FILE", "file for the plot; empty means no plot").default_value("replay.svg"),
     ];
     amount(command, ("total", "10000"), "rate")
         .arg(number("objects", "number of objects").default_value("10000"))
-        .arg(number("val-size", "bytes of an object").default_value("1024"))
+        .arg(number("val-size", "object size in bytes").default_value("1024"))
         .arg(number("watchers", "watchers of all objects").default_value("3"))
         .arg(number("list-rate", "lists per second").default_value("1"))
-        .arg(number("list-limit", "most objects per list").default_value("500"))
+        .arg(number("list-limit", "maximum objects per list").default_value("500"))
         .arg(number("event-rate", "events per second").default_value("10"))
-        .arg(text("prefix", "PREFIX", "where to write").default_value("/kelson-bench/"))
-        .arg(number("nodes", "replay a cluster with so many nodes"))
+        .arg(text("prefix", "PREFIX", "key prefix to write under").default_value("/kelson-bench/"))
+        .arg(number("nodes", "replay a cluster with this many nodes"))
         .args(replay.map(|flag| flag.requires("nodes")))
 }
 
 fn plot() -> Command {
     Command::new("plot")
-        .about("Draws results of `-w json` as SVG: how long the requests took, or two fields.")
+        .about(
+            "Plots results of `-w json` as SVG: the latency distribution, or one field against \
+             another.",
+        )
         .arg(Arg::new("files").value_name("FILE").num_args(1..).required(true))
         .arg(text("title", "TEXT", "title of the plot").default_value(""))
-        .arg(text("x", "FIELD", "as in per_second, on a logarithmic axis").requires("y"))
-        .arg(text("y", "FIELD", "as in server_cpu_us or kinds.put.p99_ms").requires("x"))
+        .arg(
+            text("x", "FIELD", "field for the logarithmic x axis, such as per_second")
+                .requires("y"),
+        )
+        .arg(
+            text("y", "FIELD", "field for the y axis, such as server_cpu_us or kinds.put.p99_ms")
+                .requires("x"),
+        )
         .arg(
             Arg::new("timeline")
                 .long("timeline")
                 .action(clap::ArgAction::SetTrue)
                 .requires("x")
-                .help("makes x linear and y logarithmic"),
+                .help("use a linear x axis and a logarithmic y axis"),
         )
 }
 
@@ -255,7 +275,7 @@ impl Flags<'_> {
     pub(super) fn number(&self, flag: &str, least: u64) -> Result<u64, String> {
         let given = self.matches.get_one::<i64>(flag).copied().unwrap_or_default();
         let number = u64::try_from(given).ok().filter(|number| *number >= least);
-        number.ok_or_else(|| format!("--{flag} is at least {least}, not {given}"))
+        number.ok_or_else(|| format!("--{flag} must be at least {least}, not {given}"))
     }
 
     pub(super) fn size(&self, flag: &str, least: u64) -> Result<usize, String> {
@@ -294,7 +314,7 @@ impl Flags<'_> {
     /// As [`Self::check`], for `kube --nodes`.
     pub(super) fn check_replay(&self) -> Result<(), String> {
         let given = NOT_OF_REPLAY.into_iter().find(|flag| self.is_given(flag));
-        given.map_or(Ok(()), |flag| Err(format!("--{flag} has no effect beside --nodes")))
+        given.map_or(Ok(()), |flag| Err(format!("--{flag} has no effect with --nodes")))
     }
 }
 
@@ -340,7 +360,7 @@ mod tests {
         }
         let matches = parse("put --conns=0 --hex").expect("valid");
         let flags = Flags { matches: matches.subcommand().expect("a command").1 };
-        assert_eq!(flags.number("conns", 1), Err("--conns is at least 1, not 0".to_owned()));
+        assert_eq!(flags.number("conns", 1), Err("--conns must be at least 1, not 0".to_owned()));
         assert!(flags.check().is_err_and(|why| why.contains("--hex")));
     }
 }

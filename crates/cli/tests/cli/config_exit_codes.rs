@@ -39,7 +39,7 @@ fn the_first_words_lead_on_under_the_name_kelson() {
     for (name, line, code, expected) in [
         ("kelson", "--help", 0, "kelson lab"),
         ("kelson", "help", 0, "kelson lab"),
-        ("kelson", "help doctor", 0, "Names each problem"),
+        ("kelson", "help doctor", 0, "Reports each problem"),
         ("kelson", "doctr", 1, "'kelson doctor'"),
         ("kelson", "compact 5", 1, "'kelson compaction'"),
         ("kelson", "help commands", 0, "kelson bench"),

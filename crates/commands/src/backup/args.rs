@@ -9,23 +9,23 @@ use crate::etcdctl::args::connection_flags;
 use crate::etcdutl::args::restore_flags;
 
 const ABOUT: &str = "\
-Backups that a cluster has made by itself (--backup-to). They are in a directory or a bucket, each with a
-snapshot in the format of etcd: `zstd -d` decompresses it, for etcdutl too.";
+Manages the backups that a cluster makes with --backup-to. The repository is a directory or an S3 bucket.
+Each full backup is a snapshot in etcd's format, which etcdutl can read after `zstd -d` has decompressed it.";
 
-const SHORT: &str = "Makes the data directory of one member of a new cluster.";
+const SHORT: &str = "Creates the data directory of one member of a new cluster.";
 
 const RESTORE: &str = "\
-Makes the data directory of one member of a new cluster from the last saved change, or from an earlier
+Creates the data directory of one member of a new cluster from the last saved change, or from an earlier
 recovery point.
 
-Restore each member to the same recovery point. Before the new cluster serves, it raises its revision so
-much that no client sees one twice.
+Restore every member to the same recovery point. Before the new cluster serves clients, it raises its
+revision, so that no client sees one revision with two different contents.
 
 Example, on each machine:
   $ kelson backup restore --member-config /etc/default/etcd --replace --before-delete shop/ --prefix";
 
 const KEYS_EXAMPLES: &str = "\
-An object of Kubernetes comes back as with `kelson undo`, which also takes its name.
+Kubernetes objects are restored in the same way as by `kelson undo`, which also accepts object names.
 
 Examples:
   $ kelson backup restore-keys --from /backups --before-delete shop/ --prefix
@@ -34,7 +34,8 @@ Examples:
 pub(super) fn command() -> Command {
     let verify = Command::new("verify")
         .about(
-            "Reads a backup and the changes of its timeline, and compares it with what the cluster had.",
+            "Verifies a backup and the change log of its timeline against the hashes that the \
+             cluster recorded.",
         )
         .args([work_dir().help("has no effect, because this command writes no file"), write_out()]);
     let restore = Command::new("restore").about(SHORT).long_about(RESTORE).arg(
@@ -42,21 +43,21 @@ pub(super) fn command() -> Command {
             .long("keep-revisions")
             .action(ArgAction::SetTrue)
             .conflicts_with("bump-revision")
-            .help("do not raise the revisions: only if no client remembers any"),
+            .help("do not raise the revision; safe only if no client remembers a revision"),
     );
     let restore = restore_flags(recovery_point(choice(restore)))
         .arg(switch(
             "successor",
-            "the new cluster replaces the old one, although all its members are others",
+            "the new cluster replaces the old one, even though they share no member",
         ))
         .arg(
             Arg::new("prefix")
                 .long("prefix")
                 .action(ArgAction::SetTrue)
                 .requires("before-delete")
-                .help("--before-delete is about all keys that begin with KEY"),
+                .help("apply --before-delete to all keys that begin with KEY"),
         )
-        .arg(switch("dry-run", "check that the recovery point can be restored, in $TMPDIR, and change nothing"))
+        .arg(switch("dry-run", "test the restore in $TMPDIR, and change nothing"))
         .arg(
             Arg::new("replace")
                 .long("replace")
@@ -65,11 +66,23 @@ pub(super) fn command() -> Command {
                 .require_equals(true)
                 .default_missing_value("")
                 .overrides_with("replace")
-                .value_parser(|name: &str| if name.contains('/') { Err("expected a name without a slash") } else { Ok(name.to_owned()) })
-                .help("move the member that is in the data directory to before-restore-NAME there [default: the time]"),
+                .value_parser(|name: &str| {
+                    if name.contains('/') {
+                        Err("expected a name without a slash")
+                    } else {
+                        Ok(name.to_owned())
+                    }
+                })
+                .help(
+                    "move the existing data to before-restore-NAME in the data directory \
+                     [default: the current time]",
+                ),
         )
         .mut_arg("bump-revision", |arg| {
-            arg.hide_default_value(true).help("raise the revision by exactly this much, instead of by the clock")
+            arg.hide_default_value(true).help(
+                "raise the revision by exactly this amount, instead of deriving the new revision \
+                 from the clock",
+            )
         })
         .mut_arg("mark-compacted", |arg| arg.hide(true));
     Command::new("kelson backup")
@@ -78,24 +91,27 @@ pub(super) fn command() -> Command {
         .arg_required_else_help(true)
         .arg(member_config::flag().global(true))
         .subcommand(
-            from(Command::new("list").about("Lists the backups, the oldest first."))
-                .arg(write_out()),
+            from(Command::new("list").about("Lists the backups, oldest first.")).arg(write_out()),
         )
         .subcommand(choice(verify))
         .subcommand(restore)
         .subcommand(restore_keys())
         .subcommand(
             Command::new("now")
-                .about("Lets the cluster make and verify a backup, and waits for it.")
+                .about("Asks the cluster to make and verify a backup, and waits until it is done.")
                 .arg(switch(
                     "lower-protection",
-                    "let the members' flags weaken the encryption, retention or change log that the repository has noted",
+                    "allow the members' flags to weaken the encryption, retention or change log \
+                     recorded in the repository",
                 ))
                 .args(connection_flags()),
         )
         .subcommand(
             Command::new("off")
-                .about("Confirms that a cluster whose members have no --backup-to any more wants no backups.")
+                .about(
+                    "Confirms that backups are off on purpose, after you have removed --backup-to \
+                     from all members.",
+                )
                 .args(connection_flags()),
         )
         .subcommand(prune())
@@ -103,10 +119,10 @@ pub(super) fn command() -> Command {
 
 /// The flags of `prune` that count backups. The server has them with `backup-` in front.
 const KEEP_FLAGS: [(&str, &str); 4] = [
-    ("keep", "keep so many of the newest verified backups [default: 1]"),
-    ("keep-hourly", "also keep the last backup of so many hours"),
-    ("keep-daily", "also keep the last backup of so many days in UTC"),
-    ("keep-weekly", "also keep the last backup of so many weeks"),
+    ("keep", "keep the N newest verified backups [default: 1]"),
+    ("keep-hourly", "also keep the last backup of each of N hours"),
+    ("keep-daily", "also keep the last backup of each of N days (UTC)"),
+    ("keep-weekly", "also keep the last backup of each of N weeks"),
 ];
 
 fn prune() -> Command {
@@ -119,7 +135,8 @@ fn prune() -> Command {
     let rules = KEEP_FLAGS.map(|(name, _)| name);
     let command = Command::new("prune")
         .about(
-            "Removes old backups and their changes. The newest good backup of each timeline stays.",
+            "Removes old backups and their change logs. Keeps the newest verified backup of each \
+             timeline.",
         )
         .after_help(
             "Example:\n  $ kelson backup prune --from /backups --keep 3 --keep-daily 7 --dry-run",
@@ -130,12 +147,12 @@ fn prune() -> Command {
                 .long("keep-for")
                 .value_name("TIME")
                 .value_parser(duration)
-                .help("also keep each recovery point that is younger than this"),
+                .help("also keep all recovery points that are younger than TIME"),
         )
         .arg(
             switch(
                 "all",
-                "remove all backups and changes of the timeline, such as that of a rehearsal",
+                "remove all backups and change logs of --timeline, for example after a rehearsal",
             )
             .requires("timeline")
             .conflicts_with_all(rules)
@@ -148,7 +165,7 @@ fn prune() -> Command {
                 .multiple(true)
                 .required(true),
         )
-        .arg(switch("dry-run", "print what would go, and change nothing"));
+        .arg(switch("dry-run", "print what would be removed, and change nothing"));
     origin(command)
 }
 
@@ -158,17 +175,23 @@ fn switch(name: &'static str, help: &'static str) -> Arg {
 
 fn restore_keys() -> Command {
     let command = Command::new("restore-keys")
-        .about("Writes keys of a backup into a running cluster. Keys that exist there stay.")
+        .about(
+            "Writes keys from a backup into a running cluster. By default, existing keys are not \
+             changed.",
+        )
         .after_help(KEYS_EXAMPLES)
         .arg(
             Arg::new("name")
                 .value_name("KEY")
                 .required_unless_present("before-delete")
-                .help("the key to bring back [default: that of --before-delete]"),
+                .help("the key to restore [default: the key of --before-delete]"),
         )
-        .arg(switch("prefix", "all keys that begin with KEY, also for --before-delete"))
-        .arg(switch("history", "first write the earlier values that the backup has"))
-        .arg(switch("overwrite", "also write keys that exist with another value"))
+        .arg(switch(
+            "prefix",
+            "restore all keys that begin with KEY; also applies to --before-delete",
+        ))
+        .arg(switch("history", "also write the earlier values of each key, before its last value"))
+        .arg(switch("overwrite", "overwrite existing keys that have a different value"))
         .arg(switch("dry-run", "print the plan, and change nothing"))
         .arg(yes())
         .arg(controllers_stopped())
@@ -180,14 +203,15 @@ fn restore_keys() -> Command {
 
 /// For the commands that show a plan.
 pub(crate) fn yes() -> Arg {
-    switch("yes", "do not ask before the plan is carried out; without a terminal, nothing is asked")
+    switch("yes", "do not ask for confirmation; without a terminal, the command never asks")
 }
 
 /// For objects of Kubernetes.
 pub(crate) fn controllers_stopped() -> Arg {
     switch(
         "controllers-stopped",
-        "confirm that kube-controller-manager is stopped, where no Lease can pause it",
+        "confirm that you have stopped kube-controller-manager; needed if it cannot be paused \
+         through its Lease",
     )
 }
 
@@ -203,16 +227,17 @@ fn write_out() -> Arg {
 
 fn work_dir() -> Arg {
     Arg::new("work-dir").long("work-dir").value_name("DIR").help(
-        "where to decompress it for that time [default: with unencrypted backups, or $TMPDIR]",
+        "directory for the temporary, decompressed backup [default: the repository if it is an \
+         unencrypted directory, otherwise $TMPDIR]",
     )
 }
 
 /// Flags for a bucket and for encrypted backups, as the server has them.
 const REPOSITORY_FLAGS: [(&str, &str, &str); 4] = [
-    ("backup-s3-endpoint", "URL", "the store with the bucket, if it is not AWS"),
+    ("backup-s3-endpoint", "URL", "URL of the S3 service, if it is not AWS"),
     ("backup-s3-region", "REGION", "the region of the bucket"),
-    ("backup-s3-ca-file", "FILE", "CAs that may sign the store's certificate"),
-    ("backup-key-file", "FILE", "the keys of encrypted backups"),
+    ("backup-s3-ca-file", "FILE", "CA certificates for verifying the S3 service"),
+    ("backup-key-file", "FILE", "age key file with the secret key of encrypted backups"),
 ];
 
 /// Asks the cloud that runs this machine for credentials.
@@ -222,12 +247,13 @@ pub(super) const CLOUD_CREDENTIALS: &str = "backup-s3-cloud-credentials";
 pub(crate) fn from(command: Command) -> Command {
     let from = Arg::new("from").long("from").value_name("REPOSITORY");
     let command = command.arg(from.help(
-        "the repository: a directory, or s3://BUCKET/PREFIX [default: $ETCD_BACKUP_TO, with the members' other variables]",
+        "the repository: a directory, or s3://BUCKET/PREFIX [default: the repository of \
+         --member-config, or $ETCD_BACKUP_TO]",
     ));
     let command = REPOSITORY_FLAGS.into_iter().fold(command, |command, (name, value, help)| {
         command.arg(Arg::new(name).long(name).value_name(value).help(help))
     });
-    let help = "ask the cloud that runs this machine for credentials";
+    let help = "get S3 credentials from the cloud provider that runs this machine";
     let cloud =
         Arg::new(CLOUD_CREDENTIALS).long(CLOUD_CREDENTIALS).value_name("true|false").help(help);
     // The server takes the flag with and without a value, too.
@@ -262,23 +288,24 @@ fn recovery_point(command: Command) -> Command {
                 .long("to-time")
                 .value_name("TIME")
                 .value_parser(time)
-                .help("the state at this time, or so long ago, such as 10m"),
+                .help("restore the state at this time, or this long ago, such as 10m"),
         )
         .arg(
             Arg::new("to-revision")
                 .long("to-revision")
                 .value_name("N")
                 .value_parser(value_parser!(i64))
-                .help("the state at this revision, with the changes of users and leases up to the next one"),
+                .help(
+                    "restore the state at this revision, including changes to users and leases \
+                     before the next revision",
+                ),
         )
+        .arg(Arg::new("before-delete").long("before-delete").value_name("KEY").help(
+            "restore the state before KEY was deleted; if there are several deletions, list them \
+             and fail",
+        ))
         .arg(
-            Arg::new("before-delete")
-                .long("before-delete")
-                .value_name("KEY")
-                .help("the state before this key was deleted; fails with a list if there are several deletions"),
-        )
-        .arg(
-            switch("latest", "the last saved change, which `restore` takes by default")
+            switch("latest", "restore the last saved change; this is the default of `restore`")
                 .conflicts_with("backup"),
         )
         .group(ArgGroup::new("moment").args(["to-time", "to-revision", "before-delete", "latest"]))
@@ -291,11 +318,9 @@ fn choice(command: Command) -> Command {
             .ok_or("expected a name such as 2026-12-24T18-30-05Z-revision-1234")
     };
     origin(command).arg(
-        Arg::new("backup")
-            .long("backup")
-            .value_name("NAME")
-            .value_parser(name)
-            .help("this full backup, as `kelson backup list` names it, without later changes"),
+        Arg::new("backup").long("backup").value_name("NAME").value_parser(name).help(
+            "use this full backup without later changes; `kelson backup list` shows the names",
+        ),
     )
 }
 
@@ -306,13 +331,13 @@ pub(crate) fn origin(command: Command) -> Command {
             Arg::new("timeline")
                 .long("timeline")
                 .value_name("ID")
-                .help("only backups of this timeline, as `kelson backup list` names it"),
+                .help("use only backups of this timeline; `kelson backup list` shows the ids"),
         )
         .arg(
             // The client has a switch with the id `cluster`.
-            Arg::new("cluster-id")
-                .long("cluster")
-                .value_name("ID")
-                .help("only backups of this cluster; a restore also takes those of its successors"),
+            Arg::new("cluster-id").long("cluster").value_name("ID").help(
+                "use only backups of this cluster; a restore also uses the backups of its \
+                 successors",
+            ),
         )
 }

@@ -23,11 +23,16 @@ pub(crate) fn flag() -> Arg {
         .long(FLAG)
         .value_name("FILE")
         .value_parser(MemberFile::read)
-        .default_value(VARIABLE.as_deref().map(Into::into).map_or(clap::builder::Resettable::Reset, clap::builder::Resettable::Value))
+        .default_value(
+            VARIABLE
+                .as_deref()
+                .map(Into::into)
+                .map_or(clap::builder::Resettable::Reset, clap::builder::Resettable::Value),
+        )
         .hide_default_value(true)
         .help(
-            "take the settings from the member's environment file, config file or static pod manifest \
-             [default: $KELSON_MEMBER_CONFIG]",
+            "read the settings from the member's environment file, config file or static pod \
+             manifest [default: $KELSON_MEMBER_CONFIG]",
         )
 }
 
@@ -57,7 +62,10 @@ pub(crate) fn data_dir(matches: &ArgMatches) -> Result<Option<&str>, String> {
     }
     let dir = instead_of(matches, "data-dir", "data-dir").filter(|dir| dir.starts_with('/'));
     dir.map(Some).ok_or_else(|| {
-        format!("the file of --{FLAG} has no absolute path of a data directory: add --data-dir")
+        format!(
+            "the file of --{FLAG} does not give an absolute path for the data directory: add \
+             --data-dir"
+        )
     })
 }
 

@@ -11,26 +11,30 @@ pub fn tree() -> Command {
     let command = |name, about, example| {
         Command::new(name).about(about).after_help(format!("Example:\n  $ kelson {name} {example}"))
     };
-    let rows = text("rows", "NUMBER", "most rows of each table")
+    let rows = text("rows", "NUMBER", "maximum rows per table")
         .value_parser(value_parser!(usize))
         .default_value("10");
-    let data_dir =
-        text("data-dir", "DIR", "check this stopped member; with --endpoints, the cluster too");
+    let data_dir = text(
+        "data-dir",
+        "DIR",
+        "check the files of a stopped member; with --endpoints, also check the cluster",
+    );
     let top = command(
         "top",
-        "Shows the members, what fills the cluster and what slows it.",
+        "Shows the members, the space usage and the load of a cluster.",
         "fill --rows 50 --once",
     )
     .arg(
         Arg::new("view")
             .value_parser(["overview", "fill", "load", "events", "writes"])
-            .help("only this part"),
+            .help("show only this view"),
     )
-    .arg(switch("once", "print once, also on a terminal"))
+    .arg(switch("once", "print once and exit, even on a terminal"))
     .arg(&rows);
     let doctor = command(
         "doctor",
-        "Names each problem with its evidence and its fix. Exits with 1 if one harms the cluster.",
+        "Reports each problem with its evidence and its fix. Exits with 1 if a problem harms the \
+         cluster.",
         "--endpoints 10.0.0.1:2379",
     )
     .arg(&data_dir);
@@ -43,14 +47,21 @@ pub fn tree() -> Command {
     .arg(data_dir);
     let events = command(
         "events",
-        "Tells what has happened: elections, starts, changes of members, alarms, backups.",
+        "Lists recent events: elections, starts, membership changes, alarms and backups.",
         "--rows 20",
     )
-    .arg(text("rows", "NUMBER", "only the newest events").value_parser(value_parser!(usize)))
-    .arg(text("data-dir", "DIR", "read the files of this member, and ask no cluster"));
+    .arg(
+        text("rows", "NUMBER", "show only this many of the newest events")
+            .value_parser(value_parser!(usize)),
+    )
+    .arg(text(
+        "data-dir",
+        "DIR",
+        "read the events from this data directory instead of the cluster",
+    ));
     let inspect = command(
         "inspect",
-        "Shows what fills a snapshot, a backup or a data directory, of etcd or Kelson.",
+        "Shows the space usage of a snapshot, a backup or a data directory, from etcd or Kelson.",
         "backup.db",
     )
     .arg(rows);
@@ -63,7 +74,7 @@ pub fn tree() -> Command {
     });
     let history = command(
         "history",
-        "Shows the versions of a key or of an object of Kubernetes, and their differences.",
+        "Shows the versions of a key or of a Kubernetes object, and their differences.",
         "-n shop deployment/web",
     )
     .arg(

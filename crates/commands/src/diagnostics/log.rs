@@ -17,10 +17,10 @@ use serde_json::{Value, json};
 const HELP: &str = "\
 kelson log [--json] DATA-DIR
 
-Shows the Raft log of a member, one line a record, in the order in which they were written. The member
-may be running. Entries that a snapshot has replaced are shown as long as their file is there.
+Shows the Raft log of a member, one record per line, in the order of writing. The member may be
+running. Entries that a snapshot has replaced are shown as long as their log file exists.
 
-  --json  one JSON object a line; a request is the base64 of its protobuf message, as in etcd's API
+  --json  print one JSON object per line; each request is a base64-encoded protobuf message of etcd's API
 ";
 
 /// Replaces a secret in the output.

@@ -92,27 +92,27 @@ pub fn switch(name: &'static str, help: &'static str) -> Arg {
 pub fn global_flags() -> Vec<Arg> {
     // Their order is that of the list in the help.
     let flags = vec![
-        text("endpoints", "LIST", "where the members listen, with commas between")
+        text("endpoints", "LIST", "client URLs of the members, separated by commas")
             .default_value("127.0.0.1:2379")
             .action(ArgAction::Append),
         text("write-out", "FORMAT", "output format: simple, fields, json, protobuf or table")
             .short('w')
             .default_value("simple"),
         switch("hex", "print keys, values and ids in hexadecimal"),
-        duration("command-timeout", "5s", "time limit of short commands"),
-        duration("dial-timeout", "2s", "time limit of the login"),
-        duration("keepalive-time", "2s", "ping a quiet connection after this time, at least 10s"),
+        duration("command-timeout", "5s", "timeout of short commands"),
+        duration("dial-timeout", "2s", "timeout of the login"),
+        duration("keepalive-time", "2s", "ping an idle connection after this time, at least 10s"),
         duration(
             "keepalive-timeout",
             "6s",
-            "end the connection if a ping has no answer for this time",
+            "close the connection if a ping is not answered within this time",
         ),
         number("max-request-bytes", "largest request; 0 means 2 MiB").default_value("0"),
         number("max-recv-bytes", "largest response; 0 means 2 GiB").default_value("0"),
-        text("user", "NAME[:PASSWORD]", "the user; without a password, it is asked for"),
+        text("user", "NAME[:PASSWORD]", "user name; prompts for the password if none is given"),
         text("password", "PASSWORD", "password of --user"),
         text("auth-jwt-token", "TOKEN", "signed token, instead of --user"),
-        text("cacert", "FILE", "CAs that the certificates of the servers must come from"),
+        text("cacert", "FILE", "CA certificates for verifying the servers"),
         text("cert", "FILE", "client certificate"),
         text("key", "FILE", "private key of the client certificate"),
         switch("insecure-transport", "no TLS for endpoints without https://").default_value("true"),

@@ -23,7 +23,7 @@ pub(super) fn commands() -> [Command; 1] {
             )
             .arg(switch(
                 "add-root",
-                "first give root the password of --user=root, unless authentication is on",
+                "if authentication is off, first give root the password of --user=root",
             )),
         )
         .subcommand(command("disable", "Turns authentication off.", &["auth disable --user root"]))

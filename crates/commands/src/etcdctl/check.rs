@@ -60,7 +60,7 @@ pub(super) fn commands() -> [Command; 1] {
     };
     let perf = command(
         "perf [options]",
-        "Writes for a minute, and judges speed and delays.",
+        "Writes for a minute, and checks throughput and latency.",
         &["check perf --load=m"],
     );
     let datascale = command(

@@ -20,7 +20,7 @@ const TTL: i64 = 60;
 pub(super) fn commands() -> [Command; 1] {
     let elect = command(
         "elect [options] <election-name> [proposal]",
-        "Waits to be elected, and leads until a signal comes; or shows who leads.",
+        "Campaigns for leadership and holds it until interrupted, or shows the leader.",
         &["elect scheduler $(hostname)", "elect scheduler --listen"],
     );
     [elect.arg(switch("listen", "show each new leader").short('l'))]

@@ -45,7 +45,7 @@ pub(super) fn commands() -> [Command; 3] {
         .arg(switch("ignore-lease", "keep the lease")),
         get.arg(switch("prefix", "read all keys that begin with <key>"))
             .arg(switch("from-key", "read <key> and all keys after it"))
-            .arg(number("limit", "most keys to read"))
+            .arg(number("limit", "maximum number of keys to read"))
             .arg(number("rev", "read the state at this revision"))
             .arg(text("order", "ORDER", "ASCEND or DESCEND"))
             .arg(text("sort-by", "FIELD", "CREATE, KEY, MODIFY, VALUE or VERSION"))
@@ -53,14 +53,14 @@ pub(super) fn commands() -> [Command; 3] {
             .arg(switch("count-only", "only count the keys; for -w fields"))
             .arg(switch("print-value-only", "print only the values; for -w simple"))
             .arg(text("consistency", "KIND", "l: linearizable, s: serializable").default_value("l"))
-            .arg(number("min-create-rev", "leave out keys created before"))
-            .arg(number("max-create-rev", "leave out keys created after"))
-            .arg(number("min-mod-rev", "leave out keys changed before"))
-            .arg(number("max-mod-rev", "leave out keys changed after"))
+            .arg(number("min-create-rev", "omit keys created before this revision"))
+            .arg(number("max-create-rev", "omit keys created after this revision"))
+            .arg(number("min-mod-rev", "omit keys last changed before this revision"))
+            .arg(number("max-mod-rev", "omit keys last changed after this revision"))
             .arg(switch("stream", "receive the keys in several parts")),
         del.arg(switch("prefix", "delete all keys that begin with <key>"))
             .arg(switch("from-key", "delete <key> and all keys after it"))
-            .arg(switch("range", "delete up to <range_end> without a pause"))
+            .arg(switch("range", "delete up to <range_end> without the 2-second warning delay"))
             .arg(switch("prev-kv", "print what was deleted")),
     ]
 }

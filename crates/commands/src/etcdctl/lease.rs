@@ -22,18 +22,18 @@ pub(super) fn commands() -> [Command; 1] {
     [lease
         .subcommand(command(
             "grant <ttl>",
-            "Creates a lease that ends after so many seconds.",
+            "Creates a lease with a TTL in seconds.",
             &["lease grant 60"],
         ))
         .subcommand(command(
             "revoke <leaseID>",
-            "Ends a lease, which deletes its keys.",
+            "Revokes a lease, which deletes its keys.",
             &["lease revoke 32695410dcc0ca06"],
         ))
         .subcommand(
             command(
                 "timetolive <leaseID> [options]",
-                "Shows how long a lease still lives.",
+                "Shows the remaining TTL of a lease.",
                 &["lease timetolive 32695410dcc0ca06 --keys"],
             )
             .arg(switch("keys", "show the keys of the lease, too")),

@@ -23,10 +23,10 @@ const TTL: i64 = 60;
 pub(super) fn commands() -> [Command; 1] {
     let lock = command(
         "lock [options] <lockname> [command args...]",
-        "Waits for a lock and holds it until a signal comes or the command ends.",
+        "Waits for a lock, and holds it until interrupted or until the command exits.",
         &["lock backup", "lock backup -- sh -c 'tar czf backup.tgz data'"],
     );
-    let ttl = number("ttl", "seconds until others get the lock if this process is lost");
+    let ttl = number("ttl", "seconds until the lock is released if this process dies");
     [lock.arg(ttl.default_value("10"))]
 }
 

@@ -18,10 +18,10 @@ use crate::common::failure::{BAD_ARGUMENTS, Failure};
 use crate::common::progress::{Progress, Unit};
 
 pub(super) fn commands() -> [Command; 5] {
-    let alarm = group("alarm", "Shows alarms and ends them.");
+    let alarm = group("alarm", "Lists and disarms alarms.");
     let downgrade = group("downgrade", "Prepares the cluster for the previous release.");
     // etcdctl until 3.5 could defragment the files of a stopped member.
-    let data_dir = text("data-dir", "DIR", "directory of a member that does not run").hide(true);
+    let data_dir = text("data-dir", "DIR", "data directory of a stopped member").hide(true);
     [
         command(
             "compaction [options] <revision>",
@@ -31,7 +31,7 @@ pub(super) fn commands() -> [Command; 5] {
         .arg(switch("physical", "wait until the space is free in the database")),
         alarm
             .subcommand(command("list", "Lists all alarms.", &["alarm list"]))
-            .subcommand(command("disarm", "Ends all alarms.", &["alarm disarm"])),
+            .subcommand(command("disarm", "Disarms all alarms.", &["alarm disarm"])),
         command(
             "defrag",
             "Frees the space of removed data, one endpoint after another.",
@@ -41,7 +41,7 @@ pub(super) fn commands() -> [Command; 5] {
         .arg(data_dir),
         command(
             "move-leader <transferee-member-id>",
-            "Lets another member lead. The endpoints must include the leader.",
+            "Transfers leadership to another member. The endpoints must include the leader.",
             &["move-leader 8e9e05c52164694d --endpoints=10.0.0.1:2379,10.0.0.2:2379"],
         ),
         downgrade
@@ -55,7 +55,7 @@ pub(super) fn commands() -> [Command; 5] {
                 "Starts a downgrade.",
                 &["downgrade enable 3.6"],
             ))
-            .subcommand(command("cancel", "Ends a downgrade.", &["downgrade cancel"])),
+            .subcommand(command("cancel", "Cancels a downgrade.", &["downgrade cancel"])),
     ]
 }
 

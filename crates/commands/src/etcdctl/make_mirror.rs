@@ -33,10 +33,10 @@ pub(super) fn commands() -> [Command; 1] {
         &["make-mirror 10.1.0.1:2379 --prefix=config/ --dest-prefix=copy/"],
     );
     [mirror
-        .arg(text("prefix", "PREFIX", "copy only keys that begin with this"))
+        .arg(text("prefix", "PREFIX", "copy only keys with this prefix"))
         .arg(number("rev", "copy only the changes from this revision on"))
-        .arg(number("max-txn-ops", "most changes in one transaction").default_value("128"))
-        .arg(text("dest-prefix", "PREFIX", "replace --prefix by this"))
+        .arg(number("max-txn-ops", "maximum changes per transaction").default_value("128"))
+        .arg(text("dest-prefix", "PREFIX", "replace --prefix with this prefix"))
         .arg(switch("no-dest-prefix", "remove --prefix"))
         .arg(text("dest-cert", "FILE", "client certificate for the destination"))
         .arg(text("dest-key", "FILE", "private key of that certificate"))

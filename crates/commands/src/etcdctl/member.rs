@@ -12,7 +12,7 @@ use super::{Invocation, go, kv};
 use crate::common::failure::{BAD_ARGUMENTS, Failure};
 
 pub(super) fn commands() -> [Command; 1] {
-    let urls = || text("peer-urls", "URLS", "peer URLs, with commas between");
+    let urls = || text("peer-urls", "URLS", "peer URLs, separated by commas");
     let consistency =
         text("consistency", "KIND", "l: linearizable, s: serializable").default_value("l");
     let member = group("member", "Lists and changes the members of the cluster.");
@@ -49,7 +49,7 @@ pub(super) fn commands() -> [Command; 1] {
         )
         .subcommand(command(
             "promote <memberID>",
-            "Lets a learner vote.",
+            "Promotes a learner to a voter.",
             &["member promote 8e9e05c52164694d"],
         ))]
 }

@@ -139,7 +139,7 @@ fn tree(name: &'static str, shows_all: bool) -> Command {
     // Until etcd 3.5, `etcdutl` alone had this name and this command.
     let hashkv = Command::new("hashkv").hide(true).disable_help_flag(true).arg(snapshot::rest());
     let root = Command::new(name)
-        .about("Sends requests to a cluster of etcd or Kelson.")
+        .about("Sends requests to an etcd or Kelson cluster.")
         .disable_version_flag(true)
         .args_override_self(true)
         .infer_subcommands(true)

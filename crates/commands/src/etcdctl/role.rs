@@ -33,7 +33,7 @@ pub(super) fn commands() -> [Command; 1] {
         )))
         .subcommand(with_range(command(
             "revoke-permission <role name> <key> [endkey]",
-            "Takes a permission from a role.",
+            "Revokes a permission from a role.",
             &["role revoke-permission reader config/ --prefix"],
         )))]
 }

@@ -29,8 +29,14 @@ pub(super) fn commands() -> [Command; 1] {
             "Saves the data of one member to a file.",
             &["snapshot save backup.db --endpoints=10.0.0.1:2379"],
         ))
-        .subcommand(files("restore", "Makes the data directory of a new member from a file."))
-        .subcommand(files("status", "Sums up a file."))]
+        .subcommand(files(
+            "restore",
+            "Creates the data directory of a new member from a snapshot file.",
+        ))
+        .subcommand(files(
+            "status",
+            "Shows the hash, revision, key count and size of a snapshot file.",
+        ))]
 }
 
 /// Takes all that follows, for commands that read their flags themselves.
@@ -146,7 +152,7 @@ async fn receive(
         DigestCheck::Fits => Ok((file, version)),
         DigestCheck::Missing => Err(format!("sha256 checksum not found [bytes: {size}]")),
         DigestCheck::Differs { .. } => {
-            Err("the snapshot was damaged on its way: its sha256 differs".to_owned())
+            Err("the snapshot was damaged in transit: its sha256 does not match".to_owned())
         }
     }
 }

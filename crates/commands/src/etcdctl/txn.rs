@@ -15,17 +15,17 @@ use crate::common::failure::{BAD_ARGUMENTS, Failure, INVALID_INPUT};
 pub(super) fn commands() -> [Command; 1] {
     let txn = command(
         "txn [options]",
-        "Reads a transaction from standard input and applies it as a whole.",
+        "Reads a transaction from standard input and applies it atomically.",
         &[
             "txn <<< $'mod(\"greeting\") > \"0\"\\n\\nput greeting again\\n\\nput greeting first\\n\\n'",
         ],
     );
-    let text = "Reads a transaction from standard input and applies it as a whole.\n\n\
-                It has three parts, each ended by an empty line: conditions, requests for the case that \
-                all are true, and requests for the other case. Requests are put, get and del with their \
-                flags. A condition is FIELD(\"KEY\") OPERATOR \"VALUE\", where FIELD is value, version, \
-                create, mod or lease, and OPERATOR is =, !=, < or >.";
-    [txn.long_about(text).arg(switch("interactive", "say what comes next").short('i'))]
+    let text = "Reads a transaction from standard input and applies it atomically.\n\nA \
+        transaction has three parts, each ended by an empty line: the conditions, the requests \
+        to run if all conditions are true, and the requests to run otherwise. Requests are put, \
+        get and del with their flags. A condition is FIELD(\"KEY\") OPERATOR \"VALUE\", where \
+        FIELD is value, version, create, mod or lease, and OPERATOR is =, !=, < or >.";
+    [txn.long_about(text).arg(switch("interactive", "prompt for each part").short('i'))]
 }
 
 pub(super) async fn txn(invocation: Invocation<'_>) -> Result<(), Failure> {

@@ -44,12 +44,12 @@ pub(super) fn commands() -> [Command; 1] {
         )
         .subcommand(command(
             "grant-role <user name> <role name>",
-            "Gives a role to a user.",
+            "Grants a role to a user.",
             &["user grant-role joe reader"],
         ))
         .subcommand(command(
             "revoke-role <user name> <role name>",
-            "Takes a role from a user.",
+            "Revokes a role from a user.",
             &["user revoke-role joe reader"],
         ))]
 }

@@ -45,7 +45,7 @@ pub(super) fn commands() -> [Command; 1] {
         .arg(switch("prefix", "watch all keys that begin with [key]"))
         .arg(number("rev", "begin with the changes of this revision"))
         .arg(switch("prev-kv", "print the value before the change, too"))
-        .arg(switch("progress-notify", "print from time to time how far the watch is"))
+        .arg(switch("progress-notify", "print periodic progress notifications"))
         .arg(
             switch("interactive", "read `watch` and `progress` commands from standard input")
                 .short('i'),

@@ -102,7 +102,7 @@ fn refuse(called_as: CalledAs, name: &str, error: &clap::Error) -> ExitCode {
 
 pub(super) fn command(called_as: CalledAs, name: &'static str) -> Command {
     let mut tool = Command::new(name)
-        .about("Commands on the files of a member that does not run, and on snapshots.")
+        .about("Works on snapshots, and on the files of a stopped member.")
         .disable_version_flag(true)
         .args_override_self(true)
         .subcommand_required(true)
@@ -110,14 +110,14 @@ pub(super) fn command(called_as: CalledAs, name: &'static str) -> Command {
         .arg(write_out())
         .arg(
             text("timeout", "10s")
-                .help("accepted; a lock is waited for one second")
+                .help("accepted without effect; the command waits one second for a lock")
                 .global(true)
                 .hide(true),
         )
         .subcommand(snapshot())
         .subcommand(hashkv())
         .subcommand(defrag())
-        .subcommand(Command::new("version").about("Says what this binary is."));
+        .subcommand(Command::new("version").about("Shows the version of this binary."));
     if called_as == CalledAs::Etcdctl {
         for flag in SERVER_FLAGS {
             tool = tool.arg(Arg::new(flag).long(flag).global(true).hide(true));
@@ -136,7 +136,7 @@ pub(super) fn command(called_as: CalledAs, name: &'static str) -> Command {
     }
     tool.subcommand(export()).subcommand(import()).subcommand(
         Command::new("check")
-            .about("Verifies every file of a member and says what is wrong where.")
+            .about("Verifies every file of a member, and reports each problem with its location.")
             .after_help(
                 "'kelson check perf' and 'kelson check datascale' measure a running cluster.",
             )
@@ -182,15 +182,20 @@ fn file() -> Arg {
 
 fn snapshot() -> Command {
     let restore = Command::new("restore")
-        .about("Makes the data directory of a new member from a snapshot, of etcd or of Kelson.")
+        .about("Creates the data directory of a new member from an etcd or Kelson snapshot.")
         .arg(file())
-        .arg(switch("skip-hash-check").help("take a file without a hash, or with another one"))
         .arg(
-            switch("keep-revisions")
-                .conflicts_with_all(["bump-revision", "mark-compacted"])
-                .help("do not raise and compact the revisions of Kubernetes' data"),
+            switch("skip-hash-check")
+                .help("accept a snapshot whose hash is missing or does not match"),
+        )
+        .arg(
+            switch("keep-revisions").conflicts_with_all(["bump-revision", "mark-compacted"]).help(
+                "for Kubernetes data: neither raise the revision nor compact earlier revisions",
+            ),
         );
-    let status = Command::new("status").about("Sums up a snapshot file.").arg(file());
+    let status = Command::new("status")
+        .about("Shows the hash, revision, key count and size of a snapshot file.")
+        .arg(file());
     Command::new("snapshot")
         .about("Inspects and restores snapshot files.")
         .subcommand_required(true)
@@ -202,8 +207,16 @@ fn snapshot() -> Command {
 /// Adds the flags of a restore, except those about the file.
 pub(crate) fn restore_flags(command: Command) -> Command {
     let command = command
-        .arg(Arg::new("data-dir").long("data-dir").help("directory to make; empty: <name>.etcd"))
-        .arg(Arg::new("wal-dir").long("wal-dir").help("accepted; the log is in the data directory"))
+        .arg(
+            Arg::new("data-dir")
+                .long("data-dir")
+                .help("data directory to create; empty means <name>.etcd"),
+        )
+        .arg(
+            Arg::new("wal-dir")
+                .long("wal-dir")
+                .help("accepted without effect; the log is always in the data directory"),
+        )
         .arg(
             Arg::new("bump-revision")
                 .long("bump-revision")
@@ -238,32 +251,61 @@ fn membership(command: Command) -> Command {
 
 fn export() -> Command {
     let command = Command::new("export")
-        .about("Makes a data directory of etcd from the state of a member that does not run.")
+        .about("Creates an etcd data directory from the state of a stopped member.")
         .long_about(
-            "Makes a data directory of etcd from the state of a member that does not run: one member \
-             of a new cluster. Without --initial-cluster that member is alone, with the name and the \
-             peer URLs that it has now. For several, add --each-member, or run it once for each on the \
-             same state. With --in-place, the member stays in its running cluster, and etcd takes its \
-             place; see `kelson hand-back --help`.",
+            "Creates an etcd data directory from the state of a stopped member. The directory \
+             belongs to one member of a new cluster. Without --initial-cluster, that member is \
+             the only one, and keeps its name and peer URLs. For several members, add \
+             --each-member, or run the command once per member on the same state. With \
+             --in-place, the member stays in its running cluster, and etcd replaces Kelson; see \
+             `kelson hand-back --help`.",
         )
         .arg(Arg::new("data-dir").long("data-dir").required(true).help("the member's directory"))
-        .arg(Arg::new("to").long("to").required_unless_present("in-place").help("the directory to make"))
+        .arg(
+            Arg::new("to")
+                .long("to")
+                .required_unless_present("in-place")
+                .help("the data directory to create"),
+        )
         .arg(
             switch("in-place")
-                .conflicts_with_all(["to", "each-member", "skip-damaged", "name", "initial-cluster", "initial-cluster-token", "initial-advertise-peer-urls"])
-                .help("give this member of a running cluster to etcd, with its ids, vote and log"),
+                .conflicts_with_all([
+                    "to",
+                    "each-member",
+                    "skip-damaged",
+                    "name",
+                    "initial-cluster",
+                    "initial-cluster-token",
+                    "initial-advertise-peer-urls",
+                ])
+                .help(
+                    "convert this member of a running cluster to etcd, keeping its ids, vote and \
+                     log",
+                ),
         )
-        .arg(switch("skip-damaged").help("export what can be read of damaged files, and list what is lost"))
-        .arg(Arg::new("wal-dir").long("wal-dir").conflicts_with("to").help("etcd's --wal-dir, with --in-place"))
         .arg(
-            Arg::new("etcd-version").long("etcd-version")
+            switch("skip-damaged")
+                .help("export the readable parts of damaged files, and list what is lost"),
+        )
+        .arg(
+            Arg::new("wal-dir")
+                .long("wal-dir")
+                .conflicts_with("to")
+                .help("etcd's --wal-dir, with --in-place"),
+        )
+        .arg(
+            Arg::new("etcd-version")
+                .long("etcd-version")
                 .value_parser(PossibleValuesParser::new(["3.4", "3.5", "3.6", "3.7"]))
-                .help("release that will start on it [default: the one that was migrated, or 3.7]"),
+                .help(
+                    "etcd release that will use the directory [default: the migrated release, or \
+                     3.7]",
+                ),
         )
         .arg(
             switch("each-member")
                 .conflicts_with_all(["name", "initial-cluster", "initial-advertise-peer-urls"])
-                .help("make a directory for each voter of the present cluster, TO/NAME"),
+                .help("create a directory TO/NAME for each voter of the current cluster"),
         );
     let fence = switch("ignore-fence")
         .conflicts_with("in-place")
@@ -279,8 +321,9 @@ pub(crate) fn quota_flags() -> [Arg; 2] {
             .value_name("BYTES")
             .allow_negative_numbers(true)
             .value_parser(|text: &str| i64::parse(text).map_err(|_| "expected a number of bytes"))
-            .help("the quota that etcd will get [default: that of the member]"),
-        switch("ignore-quota").help("go on even if etcd will be over its quota and refuse writes"),
+            .help("the quota that etcd will run with [default: the member's quota]"),
+        switch("ignore-quota")
+            .help("continue even if etcd will exceed its quota and refuse writes"),
     ]
 }
 
@@ -293,12 +336,14 @@ pub(crate) fn quota_rule(matches: &ArgMatches) -> QuotaRule {
 
 fn import() -> Command {
     Command::new("import")
-        .about("Converts the data of a stopped etcd before the first start of Kelson on it.")
+        .about(
+            "Converts the data of a stopped etcd in advance, so that Kelson's first start is fast.",
+        )
         .long_about(
-            "Converts the data of a stopped etcd before the first start of Kelson on it, which is then \
-             quick. etcd's files stay where they are, unchanged: until Kelson has started, etcd can \
-             start again. If this command is stopped on the way, the next one goes on, and so does \
-             Kelson itself.",
+            "Converts the data of a stopped etcd in advance, so that Kelson's first start is \
+             fast. etcd's files are not moved or changed, so etcd can start again until Kelson \
+             has started. If the command is interrupted, its next run or Kelson's first start \
+             resumes the conversion.",
         )
         .arg(Arg::new("data-dir").long("data-dir").required(true).help("etcd's data directory"))
         .arg(Arg::new("wal-dir").long("wal-dir").help("etcd's --wal-dir, if it had one"))
@@ -306,7 +351,7 @@ fn import() -> Command {
 
 fn hashkv() -> Command {
     Command::new("hashkv")
-        .about("Prints the hash of the key space, of a snapshot file or of a member.")
+        .about("Prints the hash of all keys in a snapshot file or in a stopped member.")
         .arg(file())
         .arg(Arg::new("data-dir").long("data-dir").help("the directory of the member"))
         .arg(
@@ -321,6 +366,6 @@ fn hashkv() -> Command {
 
 fn defrag() -> Command {
     Command::new("defrag")
-        .about("Rewrites the files of a member without what was deleted.")
+        .about("Rewrites the files of a stopped member to free the space of deleted data.")
         .arg(Arg::new("data-dir").long("data-dir").required(true).help("the member's directory"))
 }

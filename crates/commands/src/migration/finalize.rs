@@ -15,10 +15,10 @@ use crate::etcdctl::args::connection_flags;
 use crate::etcdctl::settings::Settings;
 
 const ABOUT: &str = "\
-Ends the rollback window of all members now, and frees etcd's files.
+Ends the rollback window of all members now, and deletes etcd's files.
 
-From then on, etcd's binary no longer starts on their directories, and a rollback needs `kelson hand-back` \
-and `kelson export --in-place`.";
+After that, etcd can no longer start on their data directories, and a rollback needs `kelson \
+hand-back` and `kelson export --in-place`.";
 
 /// Runs `kelson finalize`. The first argument is that word.
 pub fn run(arguments: &[String]) -> ExitCode {
@@ -41,7 +41,7 @@ async fn finalize(matches: &ArgMatches) -> Result<(), Failure> {
     let client = settings.client(None).await?;
     let reply = match client.until(settings.deadline()).call(FinalizeRequest {}).await {
         Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
-            return Err(Failure::error("an etcd has answered: name another endpoint"));
+            return Err(Failure::error("the endpoint runs etcd: name another endpoint"));
         }
         reply => reply.map_err(Failure::error)?,
     };

@@ -18,22 +18,24 @@ use crate::etcdutl::args::{quota_flags, quota_rule};
 const ABOUT: &str = "\
 Prepares a running cluster for the rollback of its first member to etcd.
 
-From then on, the cluster accepts etcd members and writes its log so that they can read it. To undo \
-this, restart the member with Kelson.";
+From then on, the cluster accepts etcd members, and writes its log in a format that etcd can \
+read. To undo this, restart the member with Kelson.";
 
 /// Runs `kelson hand-back`. The first argument is that word.
 pub fn run(arguments: &[String]) -> ExitCode {
     let version = text(
         "etcd-version",
         "VERSION",
-        "the release that will start [default: the one that was migrated, or 3.7]",
+        "the etcd release to roll back to [default: the migrated release, or 3.7]",
     );
     let command = Command::new("kelson hand-back")
         .bin_name("kelson hand-back")
         .about(ABOUT)
         .after_help("Example:\n  $ kelson hand-back m1 --etcd-version 3.6")
         .args_override_self(true)
-        .arg(Arg::new("member").value_name("MEMBER").required(true).help("its name or its id"))
+        .arg(
+            Arg::new("member").value_name("MEMBER").required(true).help("name or id of the member"),
+        )
         .arg(version.value_parser(["3.5", "3.6", "3.7"]))
         .args(quota_flags())
         .args(connection_flags())
@@ -65,7 +67,7 @@ async fn hand_back(matches: &ArgMatches) -> Result<(), Failure> {
     let reply = match client.until(settings.deadline()).call(request).await {
         Ok(reply) => reply,
         Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
-            return Err(Failure::error("an etcd has answered: name another endpoint"));
+            return Err(Failure::error("the endpoint runs etcd: name another endpoint"));
         }
         Err(error) => return Err(Failure::error(error)),
     };
@@ -80,7 +82,8 @@ async fn hand_back(matches: &ArgMatches) -> Result<(), Failure> {
     ));
     out(&match reply.quota.replace(char::is_control, " ") {
         text if text.is_empty() => {
-            "This member does not tell the quota that etcd needs; the export does.\n".to_owned()
+            "This member does not report the quota that etcd needs; `kelson export` prints it.\n"
+                .to_owned()
         }
         text => text + ".\n",
     });

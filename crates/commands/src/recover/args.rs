@@ -7,26 +7,26 @@ use crate::common::member_config;
 use crate::etcdctl::args::{global_flags, switch, text};
 
 const ABOUT: &str = "\
-Shows what stopped members hold, and brings back a cluster that has lost its quorum.
+Inspects stopped members, and recovers a cluster that has lost its quorum.
 
-Without --survivor and --rejoin, this only looks: which member is the most advanced, what each other choice would lose, \
-and which of the other members answer.";
+Without --survivor or --rejoin, the command changes nothing. It shows which member is the most \
+advanced, what you would lose by choosing a different survivor, and which of the other members respond.";
 
 const EXAMPLES: &str = "\
 Examples:
-  $ kelson recover --data-dir /var/lib/etcd                  # look; on several machines, compare the last entries
-  $ kelson recover --data-dir /var/lib/etcd --survivor       # on the machine that goes on, then start it as usual
-  $ kelson recover --data-dir /var/lib/etcd --rejoin https://10.0.0.1:2379    # on each other one, then start it
-  $ kelson recover --data-dir m1 --data-dir m2 -w json       # copies of two members, for a script
+  $ kelson recover --data-dir /var/lib/etcd                  # inspect each member, and compare their last entries
+  $ kelson recover --data-dir /var/lib/etcd --survivor       # on the chosen member; then start it as usual
+  $ kelson recover --data-dir /var/lib/etcd --rejoin https://10.0.0.1:2379    # on each other member; then start it
+  $ kelson recover --data-dir m1 --data-dir m2 -w json       # compare copies of two members, with JSON output
 
-The flags for TLS and users are those of `kelson ctl`, for the client URL after --rejoin. The flags --peer-*-file \
-are for the peer URLs.";
+The TLS and user flags of `kelson ctl` apply to the client URL of --rejoin. The --peer-*-file \
+flags apply to the peer URLs.";
 
 const READDRESS_ABOUT: &str = "\
-Tells a stopped member the new peer URLs of all members, after the machines got new addresses.
+Records the new peer URLs of all members in a stopped member, after the machines' addresses have changed.
 
-Run it with the same addresses on every member before you start the first one. For a cluster that runs, use \
-`etcdctl member update`.";
+Run the command with the same addresses on every member before you start any of them. For a \
+running cluster, use `etcdctl member update`.";
 
 const READDRESS_EXAMPLES: &str = "\
 Example, on each of three machines:
@@ -63,23 +63,52 @@ pub(super) fn recover() -> Command {
             Some(_) => data_dir,
             None => data_dir.required_unless_present(member_config::FLAG),
         })
-        .arg(switch("survivor", "make this member the only one of its cluster; it keeps all keys"))
+        .arg(switch(
+            "survivor",
+            "make this member the only member of its cluster; it keeps all its keys",
+        ))
         .arg(
-            text("rejoin", "URL", "add this member again to the cluster that serves clients there")
+            text("rejoin", "URL", "add this member again to the cluster at this client URL")
                 .conflicts_with("survivor"),
         )
         .arg(text(
             "peer-urls",
             "URLS",
-            "with --rejoin: its peer URLs, if its data do not tell them",
+            "with --rejoin: the member's peer URLs, if they are not found in its data directory",
         ))
-        .arg(text("bump-revision", "N", "with --survivor: raise the revision by N instead of past all that clients may have seen; 0 keeps it and the history")
-.value_parser(clap::value_parser!(u64).range(..1 << 60)).default_value(None).conflicts_with("rejoin"))
-        .arg(switch("skip-damaged", "with --survivor: go on with what can be read of damaged files, and list what is lost").requires("survivor"))
-        .arg(switch("ignore-backups", "with --survivor: go on although the backups have, or may have, later writes").requires("survivor"))
-        .arg(switch("dry-run", "say what would be done, and change nothing"))
-        .arg(switch("yes", "do not ask"))
-        .arg(text("peer-trusted-ca-file", "FILE", "CAs of the other members"))
+        .arg(
+            text(
+                "bump-revision",
+                "N",
+                "with --survivor: raise the revision by exactly N, instead of above every \
+                 revision that clients may have seen; 0 keeps the revision and the history",
+            )
+            .value_parser(clap::value_parser!(u64).range(..1 << 60))
+            .default_value(None)
+            .conflicts_with("rejoin"),
+        )
+        .arg(
+            switch(
+                "skip-damaged",
+                "with --survivor: continue with the readable parts of damaged files, and list \
+                 what is lost",
+            )
+            .requires("survivor"),
+        )
+        .arg(
+            switch(
+                "ignore-backups",
+                "with --survivor: continue even if the backups have later writes or cannot be read",
+            )
+            .requires("survivor"),
+        )
+        .arg(switch("dry-run", "print what would be done, and change nothing"))
+        .arg(switch("yes", "do not ask for confirmation"))
+        .arg(text(
+            "peer-trusted-ca-file",
+            "FILE",
+            "CA certificates for verifying the other members",
+        ))
         .arg(text("peer-cert-file", "FILE", "certificate of this member"))
         .arg(text("peer-key-file", "FILE", "private key of that certificate"))
         .args(clients)
@@ -99,7 +128,7 @@ pub(super) fn readdress() -> Command {
                 .value_name("NAME=URL[,URL]")
                 .num_args(1..)
                 .required(true)
-                .help("a member and its new peer URLs; those that are not named keep theirs"),
+                .help("a member and its new peer URLs; members that are not named keep their URLs"),
         )
 }
 

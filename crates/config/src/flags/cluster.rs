@@ -13,13 +13,13 @@ pub(super) fn cluster_flags() -> Vec<Flag> {
             "initial-advertise-peer-urls",
             initial_advertise_peer_urls,
             Full,
-            "Peer URLs told to the rest of the cluster."
+            "Peer URLs to advertise to the other members."
         ),
         flag!(
             "advertise-client-urls",
             advertise_client_urls,
             Full,
-            "Client URLs told to the cluster and to clients."
+            "Client URLs to advertise to the other members and to clients."
         ),
         flag!(
             "initial-cluster",
@@ -32,7 +32,7 @@ pub(super) fn cluster_flags() -> Vec<Flag> {
             "initial-cluster-token",
             initial_cluster_token,
             Full,
-            "Text that makes the ids of this cluster its own."
+            "Token that makes the ids of a new cluster and its members unique."
         ),
         flag!(
             "discovery-endpoints",
@@ -45,43 +45,58 @@ pub(super) fn cluster_flags() -> Vec<Flag> {
             "discovery-dial-timeout",
             discovery_dial_timeout,
             Full,
-            "Timeout of connecting to the discovery service."
+            "Timeout for connecting to the discovery service."
         ),
         flag!(
             "discovery-request-timeout",
             discovery_request_timeout,
             Full,
-            "Timeout of its requests."
+            "Timeout for requests to the discovery service."
         ),
         flag!(
             "discovery-keepalive-time",
             discovery_keepalive_time,
             Full,
-            "Time between its pings."
+            "Time between keepalive pings to the discovery service."
         ),
         flag!(
             "discovery-keepalive-timeout",
             discovery_keepalive_timeout,
             Full,
-            "Timeout of its pings."
+            "Timeout for keepalive pings to the discovery service."
         ),
         flag!(
             "discovery-insecure-transport",
             discovery_insecure_transport,
             Full,
-            "Reach it without TLS."
+            "Connect to the discovery service without TLS."
         ),
         flag!(
             "discovery-insecure-skip-tls-verify",
             discovery_insecure_skip_tls_verify,
             Full,
-            "Do not verify its certificate."
+            "Do not verify the certificate of the discovery service."
         ),
-        flag!("discovery-cert", discovery_cert, Full, "Certificate shown to it."),
-        flag!("discovery-key", discovery_key, Full, "Key of that certificate."),
-        flag!("discovery-cacert", discovery_cacert, Full, "Authorities for its certificate."),
-        flag!("discovery-user", discovery_user, Full, "User name for it."),
-        flag!("discovery-password", discovery_password, Full, "Password for it."),
+        flag!(
+            "discovery-cert",
+            discovery_cert,
+            Full,
+            "Client certificate for the discovery service."
+        ),
+        flag!("discovery-key", discovery_key, Full, "Private key of --discovery-cert."),
+        flag!(
+            "discovery-cacert",
+            discovery_cacert,
+            Full,
+            "CA certificates for verifying the discovery service."
+        ),
+        flag!("discovery-user", discovery_user, Full, "User name for the discovery service."),
+        flag!(
+            "discovery-password",
+            discovery_password,
+            Full,
+            "Password for the discovery service."
+        ),
         flag!("discovery-srv", discovery_srv, Full, "DNS domain to find members by."),
         flag!("discovery-srv-name", discovery_srv_name, Full, "Suffix of the DNS service name."),
         flag!(
@@ -100,13 +115,14 @@ pub(super) fn cluster_flags() -> Vec<Flag> {
             "auto-heal",
             auto_heal,
             Full,
-            "A member with damaged or lost data joins again as a new one. Set it on all members."
+            "Replace this member automatically if its data is damaged or lost. Set the flag on \
+             all members."
         ),
         flag!(
             "avoid-leadership",
             avoid_leadership,
             Full,
-            "This member leads only while no other one can."
+            "Let this member lead only while no other member can."
         ),
         Flag {
             parse: |config, text| {
@@ -120,33 +136,35 @@ pub(super) fn cluster_flags() -> Vec<Flag> {
                 "rollback-window",
                 rollback_window,
                 Full,
-                "How long after the last migration etcd can start on this member's files again, or off."
+                "How long etcd can still start on this member's files after the last member was \
+                 migrated, or off."
             )
         },
         flag!(
             "pre-vote",
             pre_vote,
-            Never("elections always ask first whether they can be won"),
-            "Ask before an election."
+            Never("Kelson always uses pre-vote"),
+            "Hold a pre-vote before each election."
         ),
         flag!("auto-compaction-mode", auto_compaction_mode, Full, "periodic or revision."),
         flag!(
             "auto-compaction-retention",
             auto_compaction_retention,
             Full,
-            "History to keep: hours or a duration, or revisions; 0 means all."
+            "History to keep: hours or a duration in periodic mode, a number of revisions in \
+             revision mode; 0 keeps all."
         ),
         flag!(
             "compaction-batch-limit",
             compaction_batch_limit,
             Full,
-            "Most revisions removed in one step; 0 means 1000."
+            "Maximum revisions removed per compaction batch; 0 means 1000."
         ),
         flag!(
             "compaction-sleep-interval",
             compaction_sleep_interval,
             Full,
-            "Pause between two such steps; 0 means 10ms."
+            "Pause between compaction batches; 0 means 10ms."
         ),
         flag!(
             "watch-progress-notify-interval",
@@ -176,13 +194,13 @@ pub(super) fn cluster_flags() -> Vec<Flag> {
             "warning-apply-duration",
             warning_apply_duration,
             Full,
-            "Log applies that take longer."
+            "Log a warning if applying a request takes longer than this."
         ),
         flag!(
             "warning-unary-request-duration",
             warning_unary_request_duration,
             Full,
-            "Log unary requests that take longer."
+            "Log a warning if a unary request takes longer than this."
         ),
     ]
 }

@@ -3,7 +3,8 @@
 use super::{Effect, Flag, kind_of};
 use crate::value::{FlagValue, parse_long_duration};
 
-const NO_BBOLT: Effect = Effect::None("the store is not bbolt and writes in its own checkpoints");
+const NO_BBOLT: Effect =
+    Effect::None("Kelson does not use bbolt, and writes its state in checkpoints");
 
 pub(super) fn member_flags() -> Vec<Flag> {
     use Effect::{Full, Later, None as Never};
@@ -14,14 +15,15 @@ pub(super) fn member_flags() -> Vec<Flag> {
             "wal-dir",
             wal_dir,
             Later(
-                "Kelson's log is always in the data directory; keep the flag to convert that of etcd"
+                "Kelson's log is always in the data directory; keep the flag so that a migration \
+                 finds etcd's log"
             ),
             "Directory of the log."
         ),
         flag!(
             "snapshot-count",
             snapshot_count,
-            Never("the log is purged behind each checkpoint of the store"),
+            Never("the log is purged after each checkpoint of the state"),
             "Log entries between two purges of the log."
         ),
         flag!(
@@ -33,7 +35,7 @@ pub(super) fn member_flags() -> Vec<Flag> {
         flag!(
             "max-snapshots",
             max_snapshots,
-            Never("snapshots are made when they are needed and not kept in files"),
+            Never("snapshots are created on demand, and are not kept in files"),
             "Snapshot files to keep."
         ),
         flag!(
@@ -57,7 +59,7 @@ pub(super) fn member_flags() -> Vec<Flag> {
         flag!(
             "initial-election-tick-advance",
             initial_election_tick_advance,
-            Never("a member that starts waits for one election timeout at most"),
+            Never("a starting member waits for at most one election timeout"),
             "Shorten the first election."
         ),
         flag!("listen-peer-urls", listen_peer_urls, Full, "URLs to listen on for other members."),
@@ -83,8 +85,8 @@ pub(super) fn member_flags() -> Vec<Flag> {
             "quota-backend-bytes",
             quota_backend_bytes,
             Full,
-            "Size that raises the NOSPACE alarm; 0 means 2 GiB, less than 0 none. Without the flag, \
-             it follows disk and memory."
+            "Store size that raises the NOSPACE alarm; 0 means 2 GiB, and a negative value means \
+             no quota. Without the flag, the quota depends on disk and memory."
         ),
         flag!(
             "backend-bbolt-freelist-type",
@@ -102,15 +104,15 @@ pub(super) fn member_flags() -> Vec<Flag> {
             "backend-batch-limit",
             backend_batch_limit,
             NO_BBOLT,
-            "Most operations before a commit of the backend."
+            "Maximum operations before a commit of the backend."
         ),
-        flag!("max-txn-ops", max_txn_ops, Full, "Most operations in a transaction."),
+        flag!("max-txn-ops", max_txn_ops, Full, "Maximum operations in a transaction."),
         flag!("max-request-bytes", max_request_bytes, Full, "Largest request in bytes."),
         flag!(
             "max-concurrent-streams",
             max_concurrent_streams,
             Full,
-            "Most streams a connection may have open."
+            "Maximum concurrent streams per connection."
         ),
         flag!(
             "grpc-keepalive-min-time",
@@ -122,13 +124,14 @@ pub(super) fn member_flags() -> Vec<Flag> {
             "grpc-keepalive-interval",
             grpc_keepalive_interval,
             Full,
-            "Time between pings to quiet clients; 0 means none."
+            "Time between pings to idle clients; 0 disables pings."
         ),
         flag!(
             "grpc-keepalive-timeout",
             grpc_keepalive_timeout,
             Full,
-            "Time without an answer to a ping before closing; 0 means none."
+            "Close a connection if a ping is not answered within this time; 0 disables the \
+             timeout."
         ),
         flag!(
             "socket-reuse-port",
@@ -145,13 +148,13 @@ pub(super) fn member_flags() -> Vec<Flag> {
         flag!(
             "raft-read-timeout",
             raft_read_timeout,
-            Never("a quiet peer connection is watched by its own keepalive"),
+            Never("keepalive pings monitor idle peer connections"),
             "Read timeout of peer connections."
         ),
         flag!(
             "raft-write-timeout",
             raft_write_timeout,
-            Never("a quiet peer connection is watched by its own keepalive"),
+            Never("keepalive pings monitor idle peer connections"),
             "Write timeout of peer connections."
         ),
         flag!(
@@ -164,13 +167,14 @@ pub(super) fn member_flags() -> Vec<Flag> {
             "bootstrap-defrag-threshold-megabytes",
             bootstrap_defrag_threshold_megabytes,
             Full,
-            "Defragment at start if that frees so much; 0 means never."
+            "Defragment at startup if that frees at least this many megabytes; 0 means never."
         ),
         flag!(
             "memory-limit",
             memory_limit,
             Full,
-            "Memory to use, such as 4GiB; 0 means three quarters of the machine's."
+            "Memory to use, such as 4GiB; 0 means three quarters of the memory of the machine or \
+             its cgroup."
         ),
         flag!(
             "backup-to",
@@ -182,26 +186,27 @@ pub(super) fn member_flags() -> Vec<Flag> {
             "backup-s3-endpoint",
             backup_s3_endpoint,
             Full,
-            "URL of the store with the bucket, if it is not AWS."
+            "URL of the S3 service, if it is not AWS."
         ),
         flag!("backup-s3-region", backup_s3_region, Full, "Region of the bucket."),
         flag!(
             "backup-s3-ca-file",
             backup_s3_ca_file,
             Full,
-            "CAs that may sign the store's certificate, besides those of the system."
+            "CA certificates for verifying the S3 service, in addition to the system's."
         ),
         flag!(
             "backup-s3-cloud-credentials",
             backup_s3_cloud_credentials,
             Full,
-            "Ask the cloud that runs this machine for credentials."
+            "Get S3 credentials from the cloud provider that runs this machine."
         ),
         flag!(
             "backup-key-file",
             backup_key_file,
             Full,
-            "Encrypt backups for the first key in this age key file, and for its public keys."
+            "Encrypt backups for the first key in this age key file, and for every public key in \
+             the file."
         ),
         flag!(
             "backup-interval",
@@ -231,27 +236,27 @@ pub(super) fn member_flags() -> Vec<Flag> {
             "backup-keep-hourly",
             backup_keep_hourly,
             Full,
-            "Also keep the last backup of so many hours."
+            "Also keep the last backup of each of this many hours."
         ),
         flag!(
             "backup-keep-daily",
             backup_keep_daily,
             Full,
-            "Also keep the last backup of so many days in UTC."
+            "Also keep the last backup of each of this many days (UTC)."
         ),
         flag!(
             "backup-keep-weekly",
             backup_keep_weekly,
             Full,
-            "Also keep the last backup of so many weeks."
+            "Also keep the last backup of each of this many weeks."
         ),
         flag!(
             "backup-lag",
             backup_lag,
             Full,
-            "Save each change between two backups within this time; 0 saves none."
+            "Save each change to the change log within this time; 0 disables the change log."
         ),
-        flag!("max-learners", max_learners, Full, "Most learners in the cluster."),
+        flag!("max-learners", max_learners, Full, "Maximum number of learners in the cluster."),
         flag!(
             "unsafe-no-fsync",
             unsafe_no_fsync,
@@ -262,7 +267,7 @@ pub(super) fn member_flags() -> Vec<Flag> {
             "force-new-cluster",
             force_new_cluster,
             Full,
-            "Make a one-member cluster of the data."
+            "Remove all other members, and start as a one-member cluster with the existing data."
         ),
         flag!(
             "v2-deprecation",

@@ -12,23 +12,33 @@ pub(super) fn observability_flags() -> Vec<Flag> {
             Never("there is no Go runtime to profile"),
             "Serve /debug/pprof/."
         ),
-        flag!("metrics", metrics, Full, "basic, or extensive for times of every method."),
+        flag!(
+            "metrics",
+            metrics,
+            Full,
+            "basic, or extensive to add latency histograms for every gRPC method."
+        ),
         flag!("enable-grpc-gateway", enable_grpc_gateway, Full, "Serve JSON under /v3/."),
-        flag!("audit-log", audit_log, Full, "File that gets one line of JSON for each change."),
+        flag!(
+            "audit-log",
+            audit_log,
+            Full,
+            "File to which one line of JSON is written for each change."
+        ),
         flag!(
             "audit-log-include",
             audit_log_include,
             Full,
-            "Of keys, log only those with these prefixes."
+            "Log changes to keys only if the keys have one of these prefixes."
         ),
         flag!("audit-log-exclude", audit_log_exclude, Full, "Do not log keys with these prefixes."),
         flag!(
             "audit-log-max-size",
             audit_log_max_size,
             Full,
-            "Begin a new file at this size; 0 = never."
+            "Start a new audit log file at this size; 0 means never."
         ),
-        flag!("audit-log-keep", audit_log_keep, Full, "How many full files stay."),
+        flag!("audit-log-keep", audit_log_keep, Full, "Number of rotated audit log files to keep."),
         flag!(
             "status-on-client-urls",
             status_on_client_urls,
@@ -51,14 +61,19 @@ pub(super) fn observability_flags() -> Vec<Flag> {
         flag!(
             "logger",
             logger,
-            Never("lines have the form of --log-format"),
+            Never("--log-format selects the format of the log"),
             "zap, or capnslog of etcd 3.4."
         ),
         flag!("log-outputs", log_outputs, Full, "stdout, stderr, default or file names."),
         flag!("log-level", log_level, Full, "debug, info, warn, error, panic or fatal."),
         flag!("log-format", log_format, Full, "json or console."),
         flag!("enable-log-rotation", enable_log_rotation, Full, "Rotate log files."),
-        flag!("log-rotation-config-json", log_rotation_config_json, Full, "How to rotate them."),
+        flag!(
+            "log-rotation-config-json",
+            log_rotation_config_json,
+            Full,
+            "Log rotation settings, as JSON."
+        ),
         flag!(
             "enable-distributed-tracing",
             enable_distributed_tracing,
@@ -81,7 +96,7 @@ pub(super) fn observability_flags() -> Vec<Flag> {
             "distributed-tracing-instance-id",
             distributed_tracing_instance_id,
             Full,
-            "Instance in traces."
+            "Instance id in traces."
         ),
         flag!(
             "distributed-tracing-sampling-rate",

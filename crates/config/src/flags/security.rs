@@ -4,13 +4,13 @@ use super::{Effect, Flag, kind_of};
 use crate::value::FlagValue;
 
 const NO_PEER_CLIENT: Effect =
-    Effect::None("no connection is made with it: requests over HTTP are served in the process");
+    Effect::None("Kelson's gateway runs inside the server, and opens no connections");
 
 pub(super) fn security_flags() -> Vec<Flag> {
     use Effect::Full;
     vec![
         flag!("cert-file", client_tls.cert_file, Full, "Certificate of the client listener."),
-        flag!("key-file", client_tls.key_file, Full, "Key of that certificate."),
+        flag!("key-file", client_tls.key_file, Full, "Private key of --cert-file."),
         flag!(
             "client-cert-file",
             client_tls.client_cert_file,
@@ -21,13 +21,13 @@ pub(super) fn security_flags() -> Vec<Flag> {
             "client-key-file",
             client_tls.client_key_file,
             NO_PEER_CLIENT,
-            "Key of that certificate."
+            "Private key of --client-cert-file."
         ),
         flag!(
             "client-cert-auth",
             client_tls.client_cert_auth,
             Full,
-            "Demand certificates of clients."
+            "Require certificates from clients."
         ),
         flag!("client-crl-file", client_tls.crl_file, Full, "Revoked client certificates."),
         flag!(
@@ -40,41 +40,51 @@ pub(super) fn security_flags() -> Vec<Flag> {
             "client-cert-allowed-hostname",
             client_tls.allowed_hostname,
             Full,
-            "Names a client certificate may be for."
+            "Host names or addresses that a client certificate may have."
         ),
         flag!(
             "trusted-ca-file",
             client_tls.trusted_ca_file,
             Full,
-            "Authorities for client certificates."
+            "CA certificates for verifying clients."
         ),
-        flag!("auto-tls", client_tls.auto_tls, Full, "Make a self-signed certificate for clients."),
+        flag!(
+            "auto-tls",
+            client_tls.auto_tls,
+            Full,
+            "Generate a self-signed certificate for the client listener."
+        ),
         flag!("peer-cert-file", peer_tls.cert_file, Full, "Certificate of the peer listener."),
-        flag!("peer-key-file", peer_tls.key_file, Full, "Key of that certificate."),
+        flag!("peer-key-file", peer_tls.key_file, Full, "Private key of --peer-cert-file."),
         flag!(
             "peer-client-cert-file",
             peer_tls.client_cert_file,
             Full,
             "Certificate for connections to peers."
         ),
-        flag!("peer-client-key-file", peer_tls.client_key_file, Full, "Key of that certificate."),
+        flag!(
+            "peer-client-key-file",
+            peer_tls.client_key_file,
+            Full,
+            "Private key of --peer-client-cert-file."
+        ),
         flag!(
             "peer-client-cert-auth",
             peer_tls.client_cert_auth,
             Full,
-            "Demand certificates of peers."
+            "Require certificates from peers."
         ),
         flag!(
             "peer-trusted-ca-file",
             peer_tls.trusted_ca_file,
             Full,
-            "Authorities for peer certificates."
+            "CA certificates for verifying peers."
         ),
         flag!(
             "peer-auto-tls",
             peer_tls.auto_tls,
             Full,
-            "Make a self-signed certificate for peers."
+            "Generate a self-signed certificate for peer connections."
         ),
         flag!("peer-crl-file", peer_tls.crl_file, Full, "Revoked peer certificates."),
         flag!(
@@ -87,7 +97,7 @@ pub(super) fn security_flags() -> Vec<Flag> {
             "peer-cert-allowed-hostname",
             peer_tls.allowed_hostname,
             Full,
-            "Names a peer certificate may be for."
+            "Host names or addresses that a peer certificate may have."
         ),
         flag!(
             "peer-skip-client-san-verification",
@@ -99,7 +109,7 @@ pub(super) fn security_flags() -> Vec<Flag> {
             "self-signed-cert-validity",
             self_signed_cert_validity,
             Full,
-            "Years that self-signed certificates live."
+            "Validity of self-signed certificates, in years."
         ),
         flag!(
             "cipher-suites",
@@ -123,6 +133,6 @@ pub(super) fn security_flags() -> Vec<Flag> {
         ),
         flag!("auth-token", auth_token, Full, "Kind of auth tokens: simple, or jwt with options."),
         flag!("bcrypt-cost", bcrypt_cost, Full, "Cost of password hashes, 4 to 31."),
-        flag!("auth-token-ttl", auth_token_ttl, Full, "Seconds that a simple token lives."),
+        flag!("auth-token-ttl", auth_token_ttl, Full, "Lifetime of a simple token, in seconds."),
     ]
 }

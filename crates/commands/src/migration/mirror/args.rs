@@ -6,25 +6,25 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 const ABOUT: &str = "\
-Makes the target follow the source, an etcd or a Kelson, with all revisions kept, until clients are moved.
+Copies every revision of a source cluster, etcd or Kelson, to a target cluster until you move the clients.
 
-The target must be empty, or hold an earlier state of the source: restore a snapshot of the source into it
-with `kelson snapshot restore`. Nobody else may write to it. Users, roles and members are not followed; a
-snapshot brings users and roles as they were.
+The target must be empty, or hold an earlier state of the source. To create that state, restore a snapshot
+of the source with `kelson snapshot restore`. No other client may write to the target. Users, roles and
+members are not mirrored; a snapshot contains the users and roles at the time that it was saved.
 
-To move over: stop what writes to the source, wait until the lag is 0, end this command with Ctrl-C (SIGINT
-or SIGTERM). It compares both and exits with 0 only if they hold the same. Then start the clients on the
-target; it keeps its leases for their whole time from then on.";
+To move the clients, stop all writes to the source, wait until the lag is 0, and end this command with Ctrl-C
+(SIGINT or SIGTERM). The command compares both clusters, and exits with 0 only if they hold the same data.
+Then start the clients on the target, where each lease starts again with its full TTL.";
 
 /// Flags of one cluster: name, what it is for. Each exists for the source and for the target.
 const CLUSTER_FLAGS: [(&str, &str, &str); 4] = [
-    ("cacert", "FILE", "authorities that its certificates must come from"),
+    ("cacert", "FILE", "CA certificates for verifying this cluster"),
     ("cert", "FILE", "client certificate"),
     ("key", "FILE", "private key of that certificate"),
     (
         "user",
         "NAME:PASSWORD",
-        "the user there, if authentication is on; root can do all that is needed",
+        "user for this cluster, if authentication is on; root has all required permissions",
     ),
 ];
 
@@ -91,7 +91,7 @@ fn command() -> Command {
     let mut command = Command::new("kelson mirror").about(ABOUT).no_binary_name(false);
     for name in ["source", "target"] {
         let urls = Arg::new(name).long(name).value_name("URLS").required(true);
-        command = command.arg(urls.help(format!("client URLs of the {name}, with commas between")));
+        command = command.arg(urls.help(format!("client URLs of the {name}, separated by commas")));
         for (flag, value, help) in CLUSTER_FLAGS {
             let flag: &'static str = format!("{name}-{flag}").leak();
             command = command.arg(Arg::new(flag).long(flag).value_name(value).help(help));
@@ -102,14 +102,15 @@ fn command() -> Command {
             Arg::new("until-caught-up")
                 .long("until-caught-up")
                 .action(ArgAction::SetTrue)
-                .help("end as soon as both hold the same"),
+                .help("exit as soon as both clusters hold the same data"),
         )
         .arg(
             Arg::new("check-interval")
                 .long("check-interval")
                 .value_name("SECONDS")
                 .default_value("600")
-                .help("time between two comparisons of all keys, which cost a read of both; 0: never"),
+                .help("time between comparisons of all keys, each of which reads both clusters; 0 \
+                     means never"),
         )
         .after_help(
             "The environment variables KELSON_SOURCE_USER and KELSON_TARGET_USER keep passwords out of \
@@ -131,7 +132,7 @@ fn cluster_options(found: &ArgMatches, name: &'static str) -> Result<ClusterOpti
     let cert = of("cert");
     let key = of("key");
     if cert.is_empty() != key.is_empty() {
-        return Err(format!("--{name}-cert and --{name}-key belong together"));
+        return Err(format!("--{name}-cert and --{name}-key must be given together"));
     }
     let variable = format!("KELSON_{}_USER", name.to_uppercase());
     let user = match of("user") {

@@ -26,10 +26,10 @@ use crate::common::print::out;
 use answers::{Answers, Stop};
 
 const ABOUT: &str = "\
-Says whether Kelson can take the place of the etcd that runs on this machine. It changes nothing.
+Checks whether Kelson can replace the etcd that runs on this machine. The command changes nothing.
 
-Give it etcd's settings as etcd gets them: flags, ETCD_* variables or --config-file. It uses the \
-certificates that they name, and needs no password. The exit code is 0 only if the migration will work.";
+Pass the same settings as to etcd: flags, ETCD_* variables or --config-file. The command uses the \
+certificates in those settings, and needs no password. The exit code is 0 only if the migration will work.";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -49,10 +49,11 @@ pub fn run(arguments: &[String]) -> ExitCode {
             option("pid", "PID")
                 .value_parser(value_parser!(i32).range(1..))
                 .conflicts_with("flags")
-                .help("take the command line and the variables of this process"),
+                .help("read the command line and the environment of this etcd process"),
         )
         .arg(option("cert", "FILE").requires("key").help(
-            "a client certificate, if etcd accepts none of its own; stands before etcd's flags",
+            "client certificate, if etcd accepts none of its own certificates; must precede \
+             etcd's flags",
         ))
         .arg(option("key", "FILE").requires("cert").help("the key of --cert"))
         .arg(
@@ -83,7 +84,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
         out("\nAlready migrated.\n");
         return ExitCode::FAILURE;
     }
-    let rest = if is_complete { "" } else { " The other checks need that." };
+    let rest = if is_complete { "" } else { " The remaining checks can run only after that." };
     out(&format!("\nDo not migrate yet: fix each NO, and run this command again.{rest}\n"));
     ExitCode::FAILURE
 }
