@@ -9,7 +9,7 @@ use super::changes::{Catalog, ListedTimeline, RecoveryPoint, RecoveryPointError,
 use super::record::{BackupName, Record};
 use super::repository::{Backup, Repository};
 
-const NO_SUCH: &str = "there is no such backup: `kelson backup list` shows all";
+const NO_SUCH: &str = "there is no such backup: `kelson backup list` shows all backups";
 
 /// Which backups the user means.
 #[derive(Clone, Debug, Default)]
@@ -85,8 +85,8 @@ impl RestoreTarget {
         if !meant.iter().enumerate().all(succeeds_all) {
             let lines: String = meant.iter().map(|listed| format!("\n  {listed}")).collect();
             return Err(format!(
-                "there are backups of {} timelines with one cluster id, as of two clusters or of a rehearsal: \
-                 choose with --timeline:{lines}",
+                "there are backups of {} timelines with one cluster id, for example from two \
+                 clusters or from a rehearsal: choose with --timeline:{lines}",
                 meant.len()
             ));
         }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use kelson_etcd_files::EtcdFileError;
 
 /// Why a file cannot be decrypted, although it may be whole.
-pub(super) const OTHER_KEY: &str =
-    "it is encrypted for another key, or the key file has only the public key";
+pub(super) const OTHER_KEY: &str = "it is encrypted for another key, or the key file has only the \
+    public key: give the matching secret key with --backup-key-file";
 
 /// The source of a [`BackupError::Io`] for such a file.
 #[derive(Debug, thiserror::Error)]
@@ -31,14 +31,15 @@ pub enum BackupError {
     #[error("cannot read the data of this member: {0}")]
     State(io::Error),
     /// The saved changes cannot be continued: a compaction was faster, or their last file is gone.
-    #[error("the changes that are saved until revision {after} cannot be continued")]
+    #[error("the change log cannot be continued after revision {after}")]
     Gap {
         /// The last revision that was saved.
         after: i64,
     },
     /// The flags of this member protect less than the repository has noted.
     #[error(
-        "the cluster {0}: change that or, if it is meant, run `kelson backup now --lower-protection`"
+        "the cluster {0}: correct the member's flags or, if the change is intended, run `kelson \
+         backup now --lower-protection`"
     )]
     Weaker(&'static str),
     /// The file is not what was saved.

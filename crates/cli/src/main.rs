@@ -115,8 +115,9 @@ fn changed_variable(notices: &[Notice]) -> Option<&str> {
 /// With its bytes replaced, a path would name another file, and a member would serve an empty store from it.
 fn refuse_bytes(what: &str) -> ExitCode {
     eprintln!(
-        "Error: {what} is not UTF-8. For a path, make a link to it with a name in UTF-8, and give that. \
-         If an earlier Kelson ran with it, that has used a path with \u{fffd} in place of these bytes."
+        "Error: {what} is not UTF-8. For a path, create a link with a UTF-8 name, and use the \
+         link. If an earlier Kelson ran with this path, it used a path with \u{fffd} in place of \
+         these bytes."
     );
     ExitCode::from(2)
 }

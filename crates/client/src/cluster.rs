@@ -214,7 +214,8 @@ impl Client {
         {
             let endpoint = &endpoints[*index];
             eprintln!(
-                "warning: {endpoint} has not answered in time; if it has no leader, leave it out"
+                "warning: {endpoint} has not answered in time; if it has no leader, remove it \
+                 from the endpoints"
             );
         }
     }
@@ -342,10 +343,10 @@ impl Client {
     fn set_token(&self, token: &str) -> Result<(), CallError> {
         match self.shared.token.set(token) {
             true => Ok(()),
-            false => {
-                Err(Status::invalid_argument("the auth token has characters that no header can")
-                    .into())
-            }
+            false => Err(Status::invalid_argument(
+                "the auth token contains characters that are not valid in an HTTP header",
+            )
+            .into()),
         }
     }
 

@@ -77,8 +77,8 @@ pub(super) fn check_cipher_suites(names: &[String]) -> Result<(), InvalidValue> 
     }
     if !names.is_empty() && !names.iter().any(|name| usable(name)) {
         return Err(
-            "none of the suites in --cipher-suites is safe enough to be offered: name one \
-                    with ECDHE and GCM or CHACHA20"
+            "none of the suites in --cipher-suites is safe enough to be offered: name a suite \
+             with ECDHE and GCM or CHACHA20"
                 .into(),
         );
     }

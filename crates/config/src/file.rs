@@ -66,7 +66,8 @@ pub(super) fn text_of_file(path: &str) -> Result<String, ConfigError> {
 fn read_text(text: &str, path: &str, settings: &mut Settings) -> Result<(), String> {
     let document = yaml::parse(text)?;
     for (key, line) in document.repeated {
-        let message = format!("a key is repeated in the config file; line {line} counts");
+        let message =
+            format!("a key is repeated in the config file; the value in line {line} is used");
         settings.notices.push(Notice::warning(message, "key", key));
     }
     match document.root.value {
@@ -174,7 +175,7 @@ impl ConfigFile<'_> {
             let is_short = text.parse::<u64>().is_ok_and(|n| (1..DURATION_MIN).contains(&n));
             if kind_of(name) == Some(ValueKind::Duration) && is_short {
                 let message =
-                    format!("a number is a time in nanoseconds; write {text}s for seconds");
+                    format!("a number without a unit means nanoseconds; write {text}s for seconds");
                 self.settings.notices.push(Notice::warning(message, "key", name));
             }
             return Ok(text);

@@ -74,7 +74,7 @@ impl Cron {
         };
         match cron.next(0) {
             Some(_) => Ok(cron),
-            None => Err(format!("there is no day such as in \"{text}\"")),
+            None => Err(format!("the date in \"{text}\" never occurs")),
         }
     }
 

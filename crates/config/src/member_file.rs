@@ -48,7 +48,7 @@ impl MemberFile {
         let mut start = Start::of(text, path)?;
         start.find_config_file_on_host();
         let read = source::read(&start.arguments, start.variables.clone()).map_err(reason)?;
-        let read = read.map_err(|_| "the command starts no member")?;
+        let read = read.map_err(|_| "the command in the file does not start a member")?;
         let given = FLAGS.iter().filter(|flag| read.is_set(flag.name));
         let settings = given.map(|flag| (flag.name, start.on_host((flag.show)(&read.config))));
         let settings = BTreeMap::from_iter(settings.filter(|(_, value)| !value.is_empty()));
@@ -101,7 +101,7 @@ impl Start {
                     break complete;
                 }
                 let (next, _) =
-                    lines.next().ok_or(format!("the value in line {number} has no end"))?;
+                    lines.next().ok_or(format!("the value in line {number} is not terminated"))?;
                 value = format!("{value}\n{next}");
             };
             start.variables.insert(name.to_owned(), value);
@@ -291,7 +291,7 @@ spec:
     fn what_cannot_be_known_is_refused() {
         for (text, expected) in [
             ("# nothing\n", "no settings"),
-            ("ETCD_NAME=\"m1\n", "line 1 has no end"),
+            ("ETCD_NAME=\"m1\n", "line 1 is not terminated"),
             ("ETCD_NAME=m1\nif true; then\n", "line 2 is not NAME=VALUE"),
             ("ETCD_BACKUP_KEEP=many\n", "ETCD_BACKUP_KEEP"),
             ("kind: StatefulSet\n", "not of a StatefulSet"),

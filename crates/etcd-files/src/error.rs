@@ -44,7 +44,7 @@ pub enum EtcdFileError {
     },
     /// An entry of the log is valid, but has no equivalent here.
     #[error(
-        "{} is damaged at byte {offset}: entry {index} cannot be carried out: {source}", path.display()
+        "{} is damaged at byte {offset}: entry {index} cannot be applied: {source}", path.display()
     )]
     Entry {
         /// The file.
@@ -145,15 +145,15 @@ pub enum TranslateError {
     #[error("entries of type {0} are not known")]
     EntryKind(i32),
     /// The membership change is malformed.
-    #[error("its change of members does not decode")]
+    #[error("its membership change does not decode")]
     ConfChange(#[source] prost::DecodeError),
     /// The membership change is of an unknown kind.
-    #[error("a change of members of type {0} is not known")]
+    #[error("membership changes of type {0} are not known")]
     ConfChangeKind(i32),
     /// The log has more passwords in plain text than are hashed here.
     #[error(
         "more than {PASSWORDS_MAX} passwords wait to be hashed: start etcd, let it catch up, and \
-         stop it in order"
+         stop it gracefully"
     )]
     TooManyPasswords,
     /// A password cannot be hashed.
@@ -165,7 +165,7 @@ pub enum TranslateError {
         source: bcrypt::BcryptError,
     },
     /// The path of a v2 request has no valid member id.
-    #[error("{text:?} is no member id")]
+    #[error("{text:?} is not a member id")]
     MemberId {
         /// The text in place of the id.
         text: String,

@@ -33,7 +33,9 @@ impl RunningLab {
             LabCommand::Wait if self.waiting.len() < WAITING_MAX => {
                 self.waiting.push((Instant::now() + WAIT_TIMEOUT, reply));
             }
-            LabCommand::Wait => self.reply(reply, Err("too many shells wait already".to_owned())),
+            LabCommand::Wait => {
+                self.reply(reply, Err("too many commands are already waiting".to_owned()))
+            }
             LabCommand::Add { learner } => self.add(learner, reply),
             LabCommand::Heal(None) => {
                 let numbers: Vec<u16> = self.members.keys().copied().collect();
@@ -179,7 +181,8 @@ impl RunningLab {
             return self.reply(reply, Err(format!("a lab has {MEMBERS_MAX} members at most")));
         }
         let Some(channel) = self.channel(None) else {
-            return self.reply(reply, Err("no member answers that could be asked".to_owned()));
+            return self
+                .reply(reply, Err("no member is available to handle the request".to_owned()));
         };
         // The number is used up even if the cluster refuses, so that a name never refers to two
         // members.
@@ -205,12 +208,13 @@ impl RunningLab {
 
     fn promote(&mut self, number: u16, reply: ReplyTo) {
         let Some(channel) = self.channel(None) else {
-            return self.reply(reply, Err("no member answers that could be asked".to_owned()));
+            return self
+                .reply(reply, Err("no member is available to handle the request".to_owned()));
         };
         let peer_url = self.peer_url(number);
         self.spawn_change(async move {
             let result = match cluster::promote(channel, &peer_url).await {
-                Ok(()) => Ok(format!("{} has a vote", name(number))),
+                Ok(()) => Ok(format!("{} is already a voter", name(number))),
                 Err(text) => Err(format!("cannot promote {}: {text}", name(number))),
             };
             TaskResult::Promoted { result, reply }
@@ -222,7 +226,8 @@ impl RunningLab {
             return self.reply(reply, Err("the last member cannot be removed".to_owned()));
         }
         let Some(channel) = self.channel(Some(number)) else {
-            return self.reply(reply, Err("no member answers that could be asked".to_owned()));
+            return self
+                .reply(reply, Err("no member is available to handle the request".to_owned()));
         };
         let peer_url = self.peer_url(number);
         self.unrecorded += 1;

@@ -114,7 +114,7 @@ impl LabCommand {
                     );
                 };
                 let millis = millis.parse().map_err(|_| {
-                    format!("'{millis}' is no number of milliseconds from 0 to 65535")
+                    format!("'{millis}' is not a number of milliseconds from 0 to 65535")
                 })?;
                 return Ok(Self::On(
                     MemberAction::SlowDisk(millis),
@@ -144,14 +144,14 @@ fn without_arguments(
     rest: &[&str],
     command: LabCommand,
 ) -> Result<LabCommand, String> {
-    if rest.is_empty() { Ok(command) } else { Err(format!("{first} takes nothing behind it")) }
+    if rest.is_empty() { Ok(command) } else { Err(format!("{first} takes no arguments")) }
 }
 
 fn optional_flag(first: &str, rest: &[&str], known: &str) -> Result<bool, String> {
     match rest {
         [] => Ok(false),
         [word] if *word == known => Ok(true),
-        _ => Err(format!("{first} takes only {known} behind it")),
+        _ => Err(format!("{first} takes only {known} as an argument")),
     }
 }
 
@@ -165,7 +165,7 @@ fn member_selector(first: &str, rest: &[&str]) -> Result<MemberSelector, String>
     let number = word.strip_prefix('m').unwrap_or(word).parse();
     number
         .map(MemberSelector::Number)
-        .map_err(|_| format!("'{word}' is no member; say m2, 2 or leader"))
+        .map_err(|_| format!("'{word}' is not a member; use m2, 2 or leader"))
 }
 
 #[cfg(test)]

@@ -136,7 +136,7 @@ impl LabDir {
         }
         wait_for_free_ports(&record, if had_members { LEFTOVER_WAIT } else { Duration::ZERO })?;
         let binary = std::env::current_exe()
-            .map_err(|error| format!("cannot tell this program's path: {error}"))?;
+            .map_err(|error| format!("cannot determine this program's path: {error}"))?;
         let server = record.server_bin.clone().unwrap_or_else(|| binary.clone());
         let lab_dir = Self { path, record, binary, server, _lock: lock };
         lab_dir.save()?;
@@ -183,7 +183,9 @@ impl LabDir {
     pub(crate) fn reserve(&mut self) -> Result<u16, String> {
         let number = self.record.next;
         if number > NUMBER_MAX {
-            return Err(format!("this lab has numbered {NUMBER_MAX} members; --reset starts over"));
+            return Err(format!(
+                "this lab has used all {NUMBER_MAX} member numbers; --reset starts over"
+            ));
         }
         check_free(&self.record.addresses(number))?;
         self.record.next += 1;
@@ -289,7 +291,7 @@ fn read_record(path: &Path) -> Result<Option<LabRecord>, String> {
         Err(error) => return Err(format!("cannot read {}: {error}", show(&file))),
     };
     let unreadable = |why: &dyn std::fmt::Display| {
-        format!("{} is no record of a lab ({why}); nothing was touched", show(&file))
+        format!("{} is not a valid lab record ({why}); nothing was touched", show(&file))
     };
     let record: LabRecord = serde_json::from_str(&text).map_err(|error| unreadable(&error))?;
     if record.format != FORMAT {

@@ -59,9 +59,10 @@ impl View {
             let theirs = voters(&description.members);
             if self.is_contradicted_by(&description.members) {
                 return Err(format!(
-                    "by etcd's files the voters are {ours:x?}, but the member {id:x} at {url} counts \
-                     {theirs:x?}: start etcd here again and compare `etcdctl member list` on all \
-                     members; remove a member whose list is wrong, and add it again"
+                    "according to etcd's files, the voters are {ours:x?}, but the member {id:x} \
+                     at {url} counts {theirs:x?}: start etcd here again and compare `etcdctl \
+                     member list` on all members; remove a member whose list is wrong, and add \
+                     it again"
                 ));
             }
             if theirs == ours && ours.contains(&id) {

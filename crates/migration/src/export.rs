@@ -170,7 +170,7 @@ fn release_in(member_dir: &Path) -> Result<Option<String>, EtcdFileError> {
 }
 
 fn unreadable(error: impl ToString) -> ExportError {
-    ExportError::Refused(format!("cannot tell the release of etcd: {}", error.to_string()))
+    ExportError::Refused(format!("cannot determine the release of etcd: {}", error.to_string()))
 }
 
 /// The oldest release that starts on a directory with files of etcd, such as `3.6`. Blocks.
@@ -241,8 +241,8 @@ fn promises(
     let command = format!("`kelson hand-back {:x} --etcd-version {version}`", identity.member_id);
     if !reader.is_mixed() {
         return Err(ExportError::Refused(format!(
-            "the cluster expects no etcd: start this member, run {command}, stop it with SIGTERM, and try \
-             again"
+            "the cluster does not accept etcd members yet: start this member, run {command}, stop \
+             it with SIGTERM, and try again"
         )));
     }
     if let Some(cluster) =
@@ -264,7 +264,7 @@ fn promises(
         || membership.get_node(&identity.member_id).is_none()
         || files.addresses.as_ref().is_some_and(is_moving)
     {
-        return Err(ExportError::Refused(format!("a change of members is under way: {TRY_LATER}")));
+        return Err(ExportError::Refused(format!("a membership change is under way: {TRY_LATER}")));
     }
     let entries = entries_after(&files.log, snapshot.metadata.index)?;
     let term = vote.leader_id.term;
@@ -287,7 +287,7 @@ fn entries_after(log: &Log, index: u64) -> Result<Vec<RaftEntry>, ExportError> {
             // etcd relies on knowing that all but the last change of members are committed.
             changes += u32::from(matches!(entry.payload, Payload::Membership(..)));
             let refused =
-                || ExportError::Refused(format!("etcd cannot take entry {index}: {TRY_LATER}"));
+                || ExportError::Refused(format!("etcd cannot apply entry {index}: {TRY_LATER}"));
             entries.push(for_etcd(&entry).filter(|_| changes <= 1).ok_or_else(refused)?);
         }
     }

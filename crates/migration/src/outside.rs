@@ -13,9 +13,10 @@ pub fn outside_log(config: &NodeConfig) -> Option<OutsideLog> {
 /// so a failure is only logged.
 pub fn keep_etcd_out(config: &NodeConfig, files: &OpenedFiles) {
     if let Err(error) = files.data_dir.write_placeholder() {
-        tracing::warn!(%error, "installers may take this member's volume for an empty one");
+        tracing::warn!(%error, "cannot write the placeholder for etcd's files; installers may \
+            mistake this member's volume for an empty one");
     }
     if let Some(Err(error)) = outside_log(config).map(|outside| outside.close(files.identity)) {
-        tracing::warn!(%error, "nothing in --wal-dir keeps an etcd from starting by mistake");
+        tracing::warn!(%error, "cannot write the marker in --wal-dir that keeps etcd from starting by mistake");
     }
 }

@@ -75,7 +75,7 @@ impl RollbackState {
             }
             None => {
                 if has_ended && let Err(error) = close_window(data_dir.member_dir()) {
-                    tracing::warn!(%error, "files of etcd are left until the next start");
+                    tracing::warn!(%error, "cannot delete etcd's files; the next start tries again");
                 }
                 keep_etcd_out(config, files);
             }
@@ -278,7 +278,7 @@ impl Rollback {
             return;
         }
         if let Err(error) = self.window.free_files() {
-            tracing::warn!(%error, "files of etcd are left until the next start");
+            tracing::warn!(%error, "cannot delete etcd's files; the next start tries again");
         }
     }
 }

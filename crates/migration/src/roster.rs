@@ -64,8 +64,8 @@ impl Roster {
             None if release >= Some(NEEDS_NO_SNAPSHOT) => ConfState::of(&database.members),
             None => {
                 return Err(TakeoverError::Refused(format!(
-                    "{} has no sound .snap file that the log goes on from, so it is not known who \
-                     votes: put the file back, or remove this member and add it again",
+                    "{} has no intact .snap file from which the log continues, so the voters are \
+                     unknown: put the file back, or remove this member and add it again",
                     snap_dir.display()
                 )));
             }

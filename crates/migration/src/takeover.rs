@@ -108,7 +108,7 @@ pub fn take_over(
         match release.filter(|release| release.is_peer()) {
             Some(release) => return files.open_window(config, release).map(|()| None),
             None => tracing::warn!(
-                "no rollback window: these files name no cluster version from 3.5 on"
+                "no rollback window: etcd's files do not record a cluster version of 3.5 or later"
             ),
         }
     }
@@ -175,8 +175,9 @@ impl EtcdMember {
         }
         if let Some(own) = own_applied.filter(|own| *own > log.last.max(metadata.applied)) {
             return Err(TakeoverError::Refused(format!(
-                "etcd's files in {0} end with entry {1}, but Kelson's state beside them has applied entry \
-                 {2}: one of the two was put back or is incomplete; to serve etcd's data, move {0}/state away",
+                "etcd's files in {0} end with entry {1}, but Kelson's state beside them has \
+                 applied entry {2}: one of the two is an older copy or is incomplete; to serve \
+                 etcd's data, move {0}/state away",
                 member_dir.display(),
                 log.last.index,
                 own.index
@@ -277,9 +278,9 @@ fn open_database(member_dir: &Path) -> Result<Database, TakeoverError> {
     let path = member_dir.join("snap").join("db");
     if !path.exists() {
         return Err(TakeoverError::Refused(format!(
-            "{} is missing, and the other files may hold acknowledged writes: delete nothing, but put it back, \
-             restore a snapshot into another directory, or replace this member. Only if etcd has never \
-             finished a start here, an empty directory loses nothing",
+            "{} is missing, and the other files may hold acknowledged writes: delete nothing, but \
+             put it back, restore a snapshot into another directory, or replace this member. \
+             Emptying the directory is safe only if etcd has never finished a start here",
             path.display()
         )));
     }
@@ -306,8 +307,8 @@ fn applied_log_id(
 ) -> Result<LogId, TakeoverError> {
     if metadata.applied.index == 0 {
         return Err(TakeoverError::Refused(format!(
-            "{} does not say which entry of the log it ends with: start etcd on it, put a key and stop it \
-             in order, or restore it with `kelson snapshot restore --skip-hash-check`",
+            "{} does not record which log entry it ends with: start etcd on it, put a key and \
+             stop it gracefully, or restore it with `kelson snapshot restore --skip-hash-check`",
             path.display()
         )));
     }
@@ -316,8 +317,8 @@ fn applied_log_id(
     }
     match metadata.applied.term {
         0 => Err(TakeoverError::Refused(format!(
-            "the log no longer has entry {}, with which {} ends: start etcd once, stop it in order \
-             and try again",
+            "the log no longer has entry {}, with which {} ends: start etcd once, stop it \
+             gracefully and try again",
             metadata.applied.index,
             path.display()
         ))),
@@ -344,8 +345,8 @@ fn convert_entry(
         if depends_on_flag || entry.id.index > commit && members.members.len() > 1 {
             return Err(TakeoverError::Refused(format!(
                 "entry {} of the log changes the members and is not known to be committed, or \
-                 accepted: start etcd on all members, wait until the change is through, and stop them \
-                 in order",
+                 accepted: start etcd on all members, wait until the change is complete, and \
+                 stop them gracefully",
                 entry.id.index
             )));
         }

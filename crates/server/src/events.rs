@@ -129,7 +129,7 @@ impl EventFile {
         }
         let written = write_file(&self.path, &new);
         if let (Err(error), false) = (&written, *has_failed) {
-            tracing::warn!(%error, "cannot write member/events; a restart forgets new events");
+            tracing::warn!(%error, "cannot write member/events; new events will be lost at the next restart");
         }
         *has_failed = written.is_err();
     }

@@ -488,6 +488,6 @@ fn a_mirror_that_waits_says_why_and_ends_at_the_second_signal() {
         assert!(line.contains(expected) && child.try_wait().unwrap().is_none(), "{line}");
         kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     }
-    assert!(lines.any(|line| line.contains("nobody may move yet")));
+    assert!(lines.any(|line| line.contains("do not move the clients yet")));
     assert_eq!(child.wait().unwrap().code(), Some(1));
 }

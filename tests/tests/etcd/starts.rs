@@ -377,7 +377,7 @@ impl Scene {
         self.story.push(format!("{said:?}"));
         if said.err.contains("Too many levels of symbolic links") {
             return Err(said.err);
-        } else if said.err.contains("if it refuses, use --rejoin") {
+        } else if said.err.contains("If it refuses to start, use --rejoin") {
             return self.start(FLAGS[0]).or_else(|_| {
                 self.rejoin();
                 self.start(FLAGS[0])
@@ -387,7 +387,7 @@ impl Scene {
         } else {
             let served = self.start(FLAGS[0]).unwrap_or_else(|_| panic!("{:#?}", self.story));
             let is_vague =
-                ["lost with their keys", "Any write after"].iter().any(|it| said.err.contains(it));
+                ["unknown keys are lost", "Any write after"].iter().any(|it| said.err.contains(it));
             for (key, value) in &self.acknowledged {
                 let is_listed = said.out.contains(&format!("lost: {}\n", key.escape_ascii()));
                 let is_right =

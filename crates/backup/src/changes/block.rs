@@ -241,12 +241,12 @@ impl Block {
         let is_row =
             |row: &ChangedRow| row.revision > after && row.revision <= last && row.sub >= 0;
         if after < 0 || self.to() < self.from() {
-            Some("its revisions are not possible")
+            Some("its revisions are invalid")
         } else if !self.marks.iter().all(is_valid)
             || !self.rows.iter().all(is_row)
             || !self.tables.iter().all(is_change)
         {
-            Some("it has another revision than it says")
+            Some("its revision differs from the recorded revision")
         } else if !self.rows.is_sorted_by_key(|row| (row.revision, row.sub))
             || !self.marks.is_sorted_by_key(TimeIndexEntry::position)
             || !self.tables.is_sorted_by_key(TableChange::position)
@@ -318,7 +318,7 @@ impl<R: Read> Blocks<R> {
             return Err(damaged("its end is missing"));
         }
         if *sha256([sizes, &compressed]).as_ref() != *digest {
-            return Err(damaged("a block in it does not fit its SHA-256"));
+            return Err(damaged("a block in it does not match its SHA-256"));
         }
         let mut content = Vec::new();
         let decompressed = zstd::Decoder::new(compressed.as_slice())
@@ -437,9 +437,9 @@ pub(super) mod tests {
                 .expect("a block")
                 .expect_err("it is wrong")
         };
-        assert!(refused(&|block| block.last = 0).contains("not possible"));
-        assert!(refused(&|block| block.last = 4).contains("another revision"));
+        assert!(refused(&|block| block.last = 0).contains("revisions are invalid"));
+        assert!(refused(&|block| block.last = 4).contains("revision differs"));
         assert!(refused(&|block| block.rows.swap(0, 1)).contains("out of order"));
-        assert!(refused(&|block| block.marks[0].time = u64::MAX).contains("another revision"));
+        assert!(refused(&|block| block.marks[0].time = u64::MAX).contains("revision differs"));
     }
 }

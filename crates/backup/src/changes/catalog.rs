@@ -196,8 +196,8 @@ impl Catalog {
         match origin.revision.saturating_add_unsigned(origin.raise) > seen {
             true => Ok(()),
             false => Err(format!(
-                "clients may have seen revision {seen}, so --bump-revision={} would repeat some: omit the flag, and the \
-                 cluster raises its revision by itself",
+                "clients may have seen revision {seen}, so --bump-revision={} would reuse \
+                 revisions: omit the flag, and the cluster raises its revision by itself",
                 origin.raise
             )),
         }

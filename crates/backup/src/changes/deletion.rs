@@ -148,8 +148,8 @@ pub(super) fn advice_if_hidden((revision, time): At) -> String {
     // A recovery point may have the changes of a second or two after its time.
     let earlier = time.and_then(|time| UtcTime::from_seconds(time.seconds().saturating_sub(3)));
     format!(
-        "encryption at rest hides when its deletion began. If it began with the last change before, {}, choose \
-         --to-revision {}{}. Give restore-keys the key as well",
+        "encryption at rest hides when its deletion began. If the deletion began with the \
+         preceding change, {}, choose --to-revision {}{}. With restore-keys, also name the key",
         when((revision, time)),
         revision - 1,
         earlier.map(|time| format!(" or --to-time {time}")).unwrap_or_default()

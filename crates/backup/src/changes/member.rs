@@ -39,7 +39,7 @@ impl Member<'_> {
         let found = self.find(repository, catalog, last.as_ref(), now)?;
         if last.as_ref() != Some(&found) {
             let parent = found.parent.as_ref().map(|parent| parent.id.as_str());
-            tracing::info!(history = found.id, cause = ?found.cause, parent, "backups belong to this history");
+            tracing::info!(timeline = found.id, cause = ?found.cause, parent, "backups belong to this timeline");
         }
         Ok(last.insert(found).clone())
     }

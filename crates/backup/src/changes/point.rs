@@ -98,7 +98,8 @@ impl<'a> RecoveryPoint<'a> {
                 let before =
                     last_digest.filter(|(at, _)| *at == block.from()).zip(block.after_seal);
                 if before.is_some_and(|((_, before), own)| before.differs(&own)) {
-                    let reason = format!("it continues another state of revision {}", block.after);
+                    let reason =
+                        format!("it continues from a different state of revision {}", block.after);
                     return Err(BackupError::damaged(&name, reason));
                 }
                 let end = block.to();

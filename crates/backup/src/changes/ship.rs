@@ -249,7 +249,7 @@ impl Shipper {
         if seconds > 0 && size < FILE_BYTES {
             self.small.push((file, compressed));
             if let Err(error) = self.join() {
-                tracing::warn!(%error, "cannot join small files of changes; they stay as they are");
+                tracing::warn!(%error, "cannot merge small change log files; they are left unchanged");
             }
         }
         Ok(size as u64)

@@ -95,7 +95,9 @@ fn measure(command: &str, flags: Flags<'_>) -> Result<String, Failure> {
     let is_json = match flags.text("write-out").as_str() {
         "json" => true,
         "simple" => false,
-        other => return Err(Failure::error(format!("--write-out={other}: it is simple or json"))),
+        other => {
+            return Err(Failure::error(format!("--write-out={other}: expected simple or json")));
+        }
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(Failure::error)?;
@@ -142,7 +144,7 @@ fn head(command: &str, flags: Flags<'_>) -> Map<String, Value> {
 fn pids(flags: Flags<'_>) -> Result<Vec<i32>, Failure> {
     let pids = flags.text("pids");
     let pids = pids.split(',').filter(|pid| !pid.is_empty()).map(|pid| {
-        pid.trim().parse().map_err(|_| Failure::error(format!("--pids: {pid:?} is no number")))
+        pid.trim().parse().map_err(|_| Failure::error(format!("--pids: {pid:?} is not a number")))
     });
     pids.collect()
 }

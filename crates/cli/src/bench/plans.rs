@@ -136,7 +136,8 @@ impl Bench<'_> {
 
     fn txn_mixed(&self) -> Result<Group, String> {
         let ratio = self.flags.text("rw-ratio");
-        let ratio: f64 = ratio.parse().map_err(|_| format!("--rw-ratio={ratio} is no number"))?;
+        let ratio: f64 =
+            ratio.parse().map_err(|_| format!("--rw-ratio={ratio} is not a valid ratio"))?;
         let end = self.flags.text("end-key");
         // A single zero is the smallest key, and as the end it means all keys.
         let smallest = Bytes::from_static(b"\0");
@@ -243,7 +244,9 @@ impl Bench<'_> {
         let objects = flags.number("objects", 1)?;
         let clients = flags.number("clients", 1)?;
         if objects < clients {
-            return Err(format!("--objects={objects}: each of {clients} clients needs one"));
+            return Err(format!(
+                "--objects={objects}: each of the {clients} clients needs at least one object"
+            ));
         }
         let prefix = flags.text("prefix");
         let pods = format!("{prefix}pods/");

@@ -35,7 +35,7 @@ pub(super) fn restore(
     let mut live = Live::connect(matches, runtime)?;
     let other_way = matches
         .contains_id("before-delete")
-        .then_some("For the last saved values, name the key and take --latest");
+        .then_some("To restore the last saved values, name the key and use --latest");
     let catalog = wait_until_saved(repository, matches, other_way, &live.header()?)?;
     let mut plan = point::choose(repository, &catalog, matches)?;
     refuse_other_cluster(&catalog, &plan, matches, &live.header()?)?;
@@ -47,7 +47,11 @@ pub(super) fn restore(
     let history = report_io(|| open(repository, &mut plan, &work_dir))?;
     let keys = Keys::read(&history, name.as_bytes(), is_prefix)?;
     if has_history && keys.has_objects() {
-        return Err("these keys are objects of Kubernetes, whose earlier values the controllers would act on: leave out --history".into());
+        return Err(
+            "these keys are Kubernetes objects, and the controllers would act on their earlier \
+             values: leave out --history"
+                .into(),
+        );
     }
     let deletions = Deletions::of(&keys.index, &keys.layout);
     let selection = keys.select(&deletions)?;
@@ -99,7 +103,7 @@ fn refuse_other_cluster(
         _ if matches.contains_id("cluster-id") => return Ok(()),
         // Clusters with the same flags have the same id.
         true if now.revision >= plan.point.revision => return Ok(()),
-        true => format!("the cluster at the endpoints has only come to revision {}", now.revision),
+        true => format!("the cluster at the endpoints has only reached revision {}", now.revision),
         false => format!("the endpoints are those of cluster {live}"),
     };
     Err(format!(
@@ -178,8 +182,9 @@ pub(crate) fn wait_until_saved(
         if is_latest && last_saved < revision && Instant::now() + Duration::from_secs(1) >= deadline
         {
             return Err(format!(
-                "the cluster has revision {revision}, but its later values are not saved: `kelson doctor` tells why. \
-                 For the last saved ones, take --to-revision {last_saved}"
+                "the cluster has revision {revision}, but its later values are not saved: `kelson \
+                 doctor` shows the cause. To restore the last saved values, use --to-revision \
+                 {last_saved}"
             )
             .into());
         }
@@ -198,8 +203,8 @@ pub(crate) fn wait_until_saved(
             // Each other flag names its point, or asks for what is saved.
             let Some(other_way) = other_way else { return Ok(catalog) };
             return Err(format!(
-                "the cluster has revision {}, but its change log ends at {saved}, so the last deletion may not be \
-                 saved: `kelson doctor` tells why. {other_way}",
+                "the cluster has revision {}, but its change log ends at {saved}, so the last \
+                 deletion may not be saved: `kelson doctor` shows the cause. {other_way}",
                 now.revision
             )
             .into());

@@ -30,7 +30,9 @@ pub(super) fn list(repository: &Repository, wants_json: bool) -> Result<String, 
     match windows {
         Ok(windows) if windows.is_empty() => {}
         Ok(windows) => text += &recovery_points(&windows, has_several),
-        Err(error) => text += &format!("\nThe changes between them cannot be read: {error}\n"),
+        Err(error) => {
+            text += &format!("\nThe change log between the backups cannot be read: {error}\n")
+        }
     }
     if catalog.backups.iter().any(Backup::lacks_secret) {
         text += &format!("\n{NEEDS_SECRET}.\n");

@@ -101,8 +101,10 @@ pub(crate) fn setting(matches: &ArgMatches, flag: &str) -> Option<String> {
 }
 
 fn repository(matches: &ArgMatches, runtime: &Runtime) -> Result<Repository, String> {
-    let from =
-        setting(matches, "from").ok_or("name the repository with --from, or set ETCD_BACKUP_TO, also in the file of --member-config")?;
+    let from = setting(matches, "from").ok_or(
+        "name the repository with --from, or set ETCD_BACKUP_TO in the environment or in the file \
+         of --member-config",
+    )?;
     open_repository(&from, matches, runtime)
 }
 
@@ -179,13 +181,14 @@ fn check_newest(repository: &Repository, timeline: &str) -> Result<(), String> {
     let all = all.with_keys(repository.backend());
     if all.backups.iter().any(|it| it.found.record.as_ref() == Some(&record) && it.lacks_secret()) {
         eprintln!(
-            "without its secret key, {} counts as the cluster has verified it",
+            "{} cannot be verified again without its secret key; relying on the cluster's earlier \
+             verification",
             record.name()
         );
         return Ok(());
     }
     kelson_backup::verify(repository, &record, &mut |_| Ok(()))
-        .map_err(|error| format!("{error}; the older backups stay"))
+        .map_err(|error| format!("{error}; the older backups are kept"))
 }
 
 fn prune(repository: &Repository, matches: &ArgMatches) -> Result<String, String> {
@@ -204,7 +207,7 @@ fn prune(repository: &Repository, matches: &ArgMatches) -> Result<String, String
     // A restore follows a cluster to its successors; a removal must not.
     timelines.retain(|listed| origin.cluster.as_ref().is_none_or(|id| *id == listed.cluster_id));
     if timelines.is_empty() {
-        return Err("there is no such backup: `kelson backup list` shows all".to_owned());
+        return Err("there is no such backup: `kelson backup list` shows all backups".to_owned());
     }
     let is_dry = matches.get_flag("dry-run");
     let verb = if is_dry { "would remove" } else { "removed" };

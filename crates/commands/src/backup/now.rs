@@ -35,7 +35,7 @@ pub(super) async fn now(matches: &ArgMatches) -> Result<String, Failure> {
         };
         reasons += &format!("\n  {endpoint}: {reason}");
     }
-    Err(Failure::error(format!("no member makes a backup:{reasons}")))
+    Err(Failure::error(format!("no member can make a backup:{reasons}")))
 }
 
 /// A backup takes as long as it needs, so only the way to the member has a time limit.

@@ -16,8 +16,9 @@ use crate::etcdutl::snapshot::{
     carry_out, check_peers, member_list, restore_options, warn_about_unused_flags,
 };
 
-const REHEARSAL: &str = "No member has the name and a peer URL of a former one, so this is a rehearsal: the backup commands \
-                         will not take it for the cluster. If it replaces the cluster, restore it with --successor.\n";
+const REHEARSAL: &str = "No member has the name and a peer URL of a member of the original \
+    cluster, so this is a rehearsal: the backup commands will treat the restored cluster as a \
+    separate one. If it replaces the original cluster, restore it with --successor.\n";
 
 pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<String, String> {
     let mut request = restore_options(matches).map_err(|error| error.text)?;
@@ -91,11 +92,12 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
 
 fn describe(plan: &RestorePlan<'_>, catalog: &Catalog) {
     if !plan.point.base.verified {
-        eprintln!("the cluster has not verified this backup; it is checked now");
+        eprintln!("the cluster has not verified this backup, so it is verified now");
     }
     if plan.point.has_rough_tables() {
         eprintln!(
-            "warning: an older Kelson has saved these changes: leases and users are those of its nearest save"
+            "warning: an older Kelson has saved these changes, so leases and users are restored \
+             as of the nearest save, not the exact recovery point"
         );
     }
     if let Some(listed) = catalog
@@ -103,7 +105,7 @@ fn describe(plan: &RestorePlan<'_>, catalog: &Catalog) {
         .iter()
         .find(|it| it.id == plan.point.history && catalog.histories.len() > 1)
     {
-        eprintln!("it is of timeline {listed}");
+        eprintln!("the recovery point belongs to timeline {listed}");
     }
 }
 

@@ -71,9 +71,9 @@ impl Failure {
         }
         if self.text == kelson_api::Error::NoSpace.text() {
             eprintln!(
-                "Delete keys and compact, or free disk space on the members: writes then go on by \
-                 themselves. `endpoint status -w json` names members with a full disk. Only an \
-                 alarm that somebody has raised needs `alarm disarm`."
+                "Delete keys and compact, or free disk space on the members: writes then resume \
+                 automatically. `endpoint status -w json` names members with a full disk. Only a \
+                 manually raised alarm needs `alarm disarm`."
             );
         }
     }

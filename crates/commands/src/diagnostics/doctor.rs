@@ -58,7 +58,8 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
     if !dir.is_empty() {
         let checked = report_io(|| kelson_member::check(Path::new(dir))).map_err(Failure::error)?;
         let title = format!("The files in {dir} have a problem");
-        let fix = "Delete nothing, and follow the advice above. A start of the member decides in the same way.";
+        let fix = "Delete nothing, and follow the advice above. The member runs the same checks \
+            when it starts.";
         report.findings.extend(
             checked.problems.into_iter().map(|problem| urgent("files", &title, problem, fix)),
         );
@@ -76,9 +77,10 @@ async fn ask_members(settings: &Settings, for_support: bool) -> Result<Report, F
     });
     let mut report = combine(views.remove(0), views);
     if !strangers.is_empty() {
-        let fix = "If these are meant to be separate, name the endpoints of one. Otherwise clients see different \
-               data: stop them, and restore all members again with the same --initial-cluster, or keep one \
-               cluster and add the other members to it with empty data directories.";
+        let fix = "If these clusters are meant to be separate, name the endpoints of only one. \
+             Otherwise clients see different data: stop the clients, and restore all members \
+             again with the same --initial-cluster, or keep one cluster and add the other \
+             members to it with empty data directories.";
         let title = "The endpoints belong to different clusters";
         report.findings.insert(0, urgent("clusters", title, strangers.join("; ") + ".", fix));
     }

@@ -30,8 +30,8 @@ async fn of_cluster(settings: &Settings) -> Result<Vec<events::Event>, Failure> 
     let views = opinions::ask(settings, false).await?.views;
     if views.iter().all(|view| view.is_anonymous()) {
         return Err(Failure::error(
-            "the events need a member that is ready and, with users, --user root. Without a leader, run \
-             `kelson events --data-dir DIR` on the machine of a member",
+            "listing events needs a member that is ready, and --user root if authentication is \
+             on. Without a leader, run `kelson events --data-dir DIR` on the machine of a member",
         ));
     }
     let is_restricted = views.iter().any(|view| view.is_restricted);

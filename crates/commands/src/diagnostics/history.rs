@@ -37,10 +37,10 @@ pub(super) fn history(matches: &ArgMatches, runtime: &Runtime) -> Result<(), Box
     let name = shown(name(matches).as_bytes());
     match wanted {
         _ if printer.has_printed() => Ok(()),
-        Some(revision) => {
-            Err(format!("revision {revision} has written no value of {name}, or is compacted")
-                .into())
-        }
+        Some(revision) => Err(format!(
+            "{name} was not written at revision {revision}, or that revision was compacted"
+        )
+        .into()),
         None => Err(format!("there is no revision of {name}").into()),
     }
 }

@@ -54,7 +54,7 @@ fn read(matches: &ArgMatches, runtime: &Runtime) -> Result<Usage, Box<dyn Error>
         let repository = backup::open_repository(place, matches, runtime)?;
         let catalog = backup::catalog(&repository)?;
         if catalog.backups.is_empty() {
-            return Err(format!("{place} is no data directory, and has no backups").into());
+            return Err(format!("{place} is not a data directory, and has no backups").into());
         }
         let target = RestoreTarget { backup: name, ..backup::origin(matches) };
         let until = if name.is_some() { Until::Backup } else { Until::Latest };

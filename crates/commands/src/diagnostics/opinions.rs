@@ -152,7 +152,7 @@ async fn etcd(settings: &Settings, client: &Client) -> Kind {
 
 fn of_other_cluster(address: &str, id: &str, first: &Report) -> String {
     format!(
-        "{address} belongs to another cluster, {id}, than {} with {}",
+        "{address} belongs to another cluster, {id}, than {}, whose cluster is {}",
         first.served_by, first.cluster_id
     )
 }

@@ -4,7 +4,9 @@ use kelson_report::model::{Finding, Report};
 use kelson_report::tables::{self, Cell, Table};
 use kelson_report::text::columns;
 
-pub(super) const RESTRICTED: &str = "Clients, and keys that you may not read, are left out: use --user root. A login needs a leader, and so does a member that has just started.\n";
+pub(super) const RESTRICTED: &str = "Clients, and keys that you may not read, are left out: use \
+    --user root. Logging in needs a leader. A member that has just started also leaves them out \
+    until it has a leader.\n";
 
 pub(super) fn json(content: &impl serde::Serialize) -> String {
     serde_json::to_string(content).expect("numbers and texts always serialize") + "\n"

@@ -53,9 +53,10 @@ impl Screen {
         }
         let report = fetch(settings, client, &endpoints, false).await.map_err(|failure| {
             match failure.kind {
-                FailureKind::NotKelson => {
-                    Failure::error(format!("{}. `kelson top writes` works there", failure.text))
-                }
+                FailureKind::NotKelson => Failure::error(format!(
+                    "{}. `kelson top writes` also works with etcd",
+                    failure.text
+                )),
                 _ => failure,
             }
         })?;

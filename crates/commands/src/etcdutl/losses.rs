@@ -28,8 +28,8 @@ pub(crate) fn salvage(dir: &Path, copy: &Path) -> Result<Option<Losses>, StartEr
             None => format!("after revision {after}"),
         };
         eprintln!(
-            "Changes that are lost with their keys: at least {unknown_changes}, {}. Those keys have an earlier value, \
-             or none.",
+            "Changes to unknown keys are lost: at least {unknown_changes}, {}. Those keys now \
+             have an earlier value, or are missing.",
             revisions
                 .iter()
                 .map(place)

@@ -79,7 +79,7 @@ pub fn run(binary: &str, arguments: &[String], commit: Option<&str>) -> Option<E
         Err(code) => return Some(code),
     };
     if let Err(error) = end_on_signals() {
-        eprintln!("Error: cannot take signals: {error}");
+        eprintln!("Error: cannot handle signals: {error}");
         return Some(ExitCode::FAILURE);
     }
     Some(match run_command(called_as, &matches, commit) {

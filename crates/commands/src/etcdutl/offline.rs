@@ -170,7 +170,7 @@ fn explain(dir: &Path, error: OpenError) -> ToolError {
         // The member may be able to rebuild a damaged state when it starts. `check` can tell,
         // because it also reads the log.
         OpenError::Damaged { path, reason, .. } => ToolError::new(format!(
-            "{} cannot be used: {reason}; `kelson check --data-dir {}` says what to do",
+            "{} cannot be used: {reason}; `kelson check --data-dir {}` shows what to do",
             path.display(),
             quoted(&dir.to_string_lossy())
         )),

@@ -96,10 +96,8 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
             let revisions = bump.map_or(Revisions::Keep, Revisions::Bump);
             return Ok(Beginning { revisions, expects_backups: false });
         }
-        say(
-            "these are data of Kubernetes, whose informers would miss a return to old revisions: the cluster raises \
-             its revision before it serves. --keep-revisions declines that",
-        );
+        say("this is Kubernetes data, and informers would not notice a return to old revisions, \
+             so the cluster raises its revision before it serves. --keep-revisions prevents that");
         Ok(Beginning { revisions: Revisions::RaiseAbove(0), expects_backups: false })
     };
     let summary = carry_out(matches, &request, |_| Ok(snapshot), survey, decide)?;
@@ -153,7 +151,8 @@ pub(crate) fn check_peers(
         && (former.iter().any(is_missing) || has_stale_url)
     {
         return Err(format!(
-            "the cluster had members that this member's configuration does not list, or lists at other URLs. Give all members the same one of\n  \
+            "the cluster had members that this member's configuration does not list, or lists at \
+             other URLs. Choose one of these values, and use it for all members:\n  \
              --initial-cluster={} (as saved)\n  --initial-cluster={} (as configured)",
             quoted(&saved),
             quoted(&configured)
@@ -238,7 +237,9 @@ pub(crate) fn carry_out<Findings>(
     kelson_report::events::leave(restored.draft(), &event);
     let given = owner.map_or(Ok(()), |owner| owner.give(restored.draft()));
     given.map_err(|error| {
-        ToolError::new(format!("cannot give the files to the owner of {data_dir}: {error}"))
+        ToolError::new(format!(
+            "cannot change the owner of the files to the owner of {data_dir}: {error}"
+        ))
     })?;
     // A signal would remove the directory while it moves.
     let signals = Postponed::new().map_err(ToolError::new)?;
@@ -336,13 +337,13 @@ fn export_in_place(
     }
     let text = match done {
         HandBack::Done(aside) if outside.is_some() => {
-            format!("Kelson's files are in {}, and are of no further use", aside.display())
+            format!("Kelson's files are in {}, and are no longer needed", aside.display())
         }
         HandBack::IsEtcd if outside.is_some() => format!("its log is in {wal_dir}"),
         HandBack::Done(aside) => {
             format!(
-                "Kelson's files are in {}, and are of no further use\n\
-                 If etcd has --wal-dir, first run this command again with that flag.",
+                "Kelson's files are in {}, and are no longer needed\nIf etcd has --wal-dir, first \
+                 run this command again with that flag.",
                 aside.display()
             )
         }
@@ -466,10 +467,7 @@ fn say(text: &str) {
 
 pub(crate) fn warn_about_unused_flags(matches: &ArgMatches) {
     if matches.get_one::<String>("wal-dir").is_some_and(|dir| !dir.is_empty()) {
-        say(
-            "warning: --wal-dir has no effect: the log lives in the data directory, whose place in one \
-             file system lets a member appear in one step",
-        );
+        say("warning: --wal-dir has no effect: the log is always in the data directory");
     }
     if matches.contains_id("initial-memory-map-size")
         && matches.get_one::<u64>("initial-memory-map-size").is_some()

@@ -31,7 +31,8 @@ pub(super) fn check(flags: Flags<'_>, dir: &Path) -> Result<i64, Failure> {
         Err(reason) if is_ignored => eprintln!("warning: {reason}"),
         Err(reason) => {
             return Err(Failure::error(format!(
-                "nothing was changed: {reason}\nTo go on with this member's data all the same, add --ignore-backups."
+                "nothing was changed: {reason}\nTo disregard the backups and continue with this \
+                 member's data, add --ignore-backups."
             )));
         }
         Ok(()) => {}
@@ -60,7 +61,7 @@ fn compare(flags: Flags<'_>, from: &str, dir: &Path, highest: &mut i64) -> Resul
     let own = timelines().find(|listed| listed.has_member(&cluster, &directory));
     let Some(listed) = own.or_else(|| timelines().find(|listed| listed.cluster_id == cluster))
     else {
-        let refusal = || unknown(format!("there are none of cluster {cluster}"));
+        let refusal = || unknown(format!("the repository has no backups of cluster {cluster}"));
         return if member.reader.expects_backups() { Err(refusal()) } else { Ok(()) };
     };
     let successor = catalog.successors(&listed.id).last();
@@ -70,9 +71,10 @@ fn compare(flags: Flags<'_>, from: &str, dir: &Path, highest: &mut i64) -> Resul
     }
     let last = successor.unwrap_or(listed);
     Err(format!(
-        "the backups have acknowledged writes that this member lacks. It ends at revision {}, and the backups at \
-         revision {} of {}. To keep those writes, restore each member instead, with its --member-config or its flags:\n  \
-         kelson backup restore --from={} --timeline={} --latest --replace",
+        "the backups have acknowledged writes that this member lacks. This member ends at \
+         revision {}, and the backups end at revision {}, saved at {}. To keep those writes, \
+         restore each member instead, with its --member-config or its flags:\n  kelson backup \
+         restore --from={} --timeline={} --latest --replace",
         member.reader.revision(),
         last.end.revision,
         last.end.time,

@@ -62,14 +62,14 @@ pub(super) fn unreadable(dir: &str, error: &OpenError) -> Failure {
     };
     Failure::error(match (error, user) {
         (OpenError::Locked { .. }, Some((pid, name))) => {
-            format!("{error}: stop the member first, which is process {pid} ({name})")
+            format!("{error}: stop the member first; it is process {pid} ({name})")
         }
         (OpenError::Locked { .. }, None) => format!("{error}: stop the member first"),
         // Without a majority, a start would not finish the takeover.
         (OpenError::ForeignData { path }, _) => format!(
-            "{0} holds data of etcd. To let this member go on alone, start Kelson or etcd there once \
-             with --force-new-cluster. To let it join a survivor, move {0} away, and use --rejoin \
-             with --peer-urls",
+            "{0} holds data of etcd. To make this member the survivor, start Kelson or etcd there \
+             once with --force-new-cluster. To add this member to a survivor's cluster, move {0} \
+             away, and use --rejoin with --peer-urls",
             path.display()
         ),
         _ => error.to_string(),
@@ -105,7 +105,8 @@ impl Inspection {
             ) && own.cluster_id != known.cluster_id
             {
                 return Err(Failure::error(format!(
-                    "{dir} belongs to cluster {:x}, {first} to {:x}: give members of one cluster",
+                    "{dir} belongs to cluster {:x}, {first} to {:x}: all data directories must \
+                     belong to one cluster",
                     own.cluster_id, known.cluster_id
                 )));
             }
@@ -205,8 +206,9 @@ impl Inspection {
             return String::new();
         }
         if self.found.len() < 2 {
-            return "Compare the term and the last entry with those of the other members: the \
-                    highest term is the most advanced, and with equal terms the highest entry.\n"
+            return "Compare the term and the last entry with those of the other members. The \
+                member with the highest term is the most advanced. If the terms are equal, the \
+                highest last entry decides.\n"
                 .to_owned();
         }
         let mut text = format!("The most advanced member is {}, {}.\n", newest.name(), newest.dir);
@@ -214,7 +216,9 @@ impl Inspection {
             let name = found.name();
             let dir = &found.dir;
             text += &match (found.survey.last, found.survey.lacks(&newest.survey)) {
-                (None, _) => format!("{name}, {dir}, cannot go on: its log is damaged.\n"),
+                (None, _) => {
+                    format!("{name}, {dir}, cannot be the survivor: its log is damaged.\n")
+                }
                 (_, 0) => format!("{name}, {dir}, has the same log.\n"),
                 (_, lost) => format!("{name}, {dir}, would lose the last {lost} log entries.\n"),
             };
@@ -225,7 +229,9 @@ impl Inspection {
     fn advice(&self, newest: &Found) -> String {
         let dir = quoted(&newest.dir);
         if newest.survey.unfit_to_survive.is_some() {
-            return "It cannot go on as it is: follow the advice about its damage.\n".to_owned();
+            return "This member cannot be the survivor in its current state: follow the advice \
+                about its damage.\n"
+                .to_owned();
         }
         if newest.survey.is_alone() {
             return "It is the only member of its cluster: start it with its usual flags.\n"
@@ -235,8 +241,8 @@ impl Inspection {
             return self.ways_to_quorum();
         }
         format!(
-            "There is no majority. If the other members are lost for good, go on with the most \
-             advanced one:\n kelson recover --data-dir {dir} --survivor\n"
+            "There is no majority. If the other members are lost for good, make the most advanced \
+             member the survivor:\n kelson recover --data-dir {dir} --survivor\n"
         )
     }
 
@@ -255,11 +261,11 @@ impl Inspection {
             self.others.iter().filter(|(_, answer)| !matches!(answer, PeerAnswer::Silent(_)));
         let running: Vec<String> = running.map(|(member, _)| name(member)).collect();
         let with = match running.is_empty() {
-            true => "together they are".to_owned(),
-            false => format!("with {}, where a process answers, it is", running.join(" and ")),
+            true => "together they form".to_owned(),
+            false => format!("with {} still responding, that forms", running.join(" and ")),
         };
         format!(
-            "A majority can still be had, and nothing has to be lost: start {} as usual; {with} a \
+            "A quorum is still possible without losing data: start {} as usual; {with} a \
              majority.\n",
             dirs.join(" and ")
         )

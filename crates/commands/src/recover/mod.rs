@@ -66,7 +66,9 @@ fn recover(flags: Flags<'_>) -> Result<(), Failure> {
     let is_json = match flags.text("write-out").as_str() {
         "json" => true,
         "simple" | "table" => false,
-        other => return Err(Failure::error(format!("--write-out={other}: it is simple or json"))),
+        other => {
+            return Err(Failure::error(format!("--write-out={other}: expected simple or json")));
+        }
     };
     let of_member = member_config::data_dir(flags.0).map_err(Failure::error)?;
     let dirs = of_member.map_or_else(|| flags.texts("data-dir"), |dir| vec![dir.to_owned()]);
@@ -85,7 +87,9 @@ fn recover(flags: Flags<'_>) -> Result<(), Failure> {
     let runtime = runtime.map_err(Failure::error)?;
     if !flags.text("rejoin").is_empty() {
         let [dir] = &dirs[..] else {
-            return Err(Failure::error("--rejoin takes one --data-dir, that of this machine"));
+            return Err(Failure::error(
+                "--rejoin takes one --data-dir: the data directory on this machine",
+            ));
         };
         return rejoin::rejoin(flags, dir, &runtime);
     }

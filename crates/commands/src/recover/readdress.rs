@@ -18,7 +18,7 @@ pub(super) fn readdress(flags: Flags<'_>) -> Result<(), Failure> {
     let survey = read(&dir).map_err(|error| unreadable(&dir, &error))?;
     if survey.identity.is_none() || survey.last.is_none() || survey.members.is_empty() {
         return Err(Failure::error(format!(
-            "{dir} does not tell its members; `kelson check --data-dir {dir}` says why"
+            "cannot read the member list in {dir}; `kelson check --data-dir {dir}` shows the cause"
         )));
     }
     let members = moved(survey.members.clone(), given).map_err(Failure::error)?;
@@ -34,8 +34,8 @@ pub(super) fn readdress(flags: Flags<'_>) -> Result<(), Failure> {
         println!("{name}={urls}{note}");
     }
     eprintln!(
-        "Run the same command on every other member before you start the first one. Each needs its \
-         new address in --listen-peer-urls and --initial-advertise-peer-urls."
+        "Run the same command on every other member before you start any of them. Each member \
+         needs its new address in --listen-peer-urls and --initial-advertise-peer-urls."
     );
     Ok(())
 }
@@ -91,7 +91,7 @@ fn moved(
             |other: &&Member| other.peer_ur_ls.iter().any(|url| member.peer_ur_ls.contains(url));
         if let Some(other) = members[at + 1..].iter().find(shares) {
             return Err(format!(
-                "{} and {} would have the same peer URL: name the new one of both",
+                "{} and {} would have the same peer URL: give the new peer URLs of both members",
                 name(member),
                 name(other)
             ));

@@ -30,7 +30,8 @@ pub(super) fn rejoin(flags: Flags<'_>, dir: &str, runtime: &Runtime) -> Result<(
     };
     let replacement = Replacement::prepare(Path::new(dir), "before-rejoin", u32::MAX);
     let replacement = replacement.map_err(Failure::error)?;
-    let replacement = replacement.ok_or_else(|| Failure::error("there is no unused name"))?;
+    let replacement = replacement
+        .ok_or_else(|| Failure::error("no unused directory name is left for the old data"))?;
     let identity = runtime.block_on(async {
         let settings = Settings::read(flags.0).await?;
         let endpoints = flags.text("rejoin").split(',').map(str::to_owned).collect();
@@ -50,7 +51,7 @@ pub(super) fn rejoin(flags: Flags<'_>, dir: &str, runtime: &Runtime) -> Result<(
     };
     eprintln!(
         "{dir} now belongs to member {:x}, which has no data yet.{old} Start it with its usual \
-         flags: the cluster sends it everything.",
+         flags: the cluster then sends it all data.",
         identity.member_id
     );
     Ok(())
@@ -109,8 +110,9 @@ async fn old_member(
                 )));
             }
             eprintln!(
-                "{dir} already belongs to a member of this cluster: start it with its usual flags. \
-                 If the others refuse it, run `kelson member remove {:x}` and this command again",
+                "{dir} already belongs to a member of this cluster: start it with its usual \
+                 flags. If the other members refuse it, run `kelson member remove {:x}` and this \
+                 command again",
                 own.member_id
             );
             return Ok(None);
@@ -159,7 +161,7 @@ impl Cluster for ClientPort {
         added
             .member
             .map(|it| it.id)
-            .ok_or_else(|| Failure::error("the cluster has named no new member"))
+            .ok_or_else(|| Failure::error("the cluster's response contains no new member"))
     }
 
     /// The id of a new member depends on its URLs and the second, so right after a removal it may be the id of

@@ -38,7 +38,8 @@ pub(super) fn recover(
     // The damaged files must never have the name of a draft.
     let mut names = (1_u32..).map(|number| path.join(format!("before-skip-{number}")));
     let copy = names.find(|name| !name.exists());
-    let copy = copy.ok_or_else(|| Failure::error("there is no unused name"))?;
+    let copy = copy
+        .ok_or_else(|| Failure::error("no unused directory name is left for the damaged files"))?;
     std::fs::rename(draft, &copy)
         .and_then(|()| std::fs::File::open(path)?.sync_all())
         .map_err(Failure::error)?;
@@ -61,8 +62,8 @@ fn build(flags: Flags<'_>, dir: &Path, copy: &Path, runtime: &Runtime) -> Result
     };
     if losses.is_anonymous {
         return Err(Failure::error(
-            "nothing was changed: the files do not tell which member this is; use another one, or `kelson \
-             export --skip-damaged`",
+            "nothing was changed: the files no longer identify the member; use another member, or \
+             `kelson export --skip-damaged`",
         ));
     }
     let inspection = Inspection::at(flags, &[copy.display().to_string()], runtime)?;
@@ -70,8 +71,9 @@ fn build(flags: Flags<'_>, dir: &Path, copy: &Path, runtime: &Runtime) -> Result
         inspection.others.iter().find(|(_, it)| matches!(it, PeerAnswer::Runs(_)))
     {
         return Err(Failure::error(format!(
-            "nothing was changed: {0} runs, so nothing has to be lost. Start this member as usual; if it \
-             refuses, use --rejoin, after {0} was made the survivor if it has no majority",
+            "nothing was changed: {0} runs, so no data has to be lost. Start this member as \
+             usual. If it refuses to start, use --rejoin; if {0} has no quorum, make {0} the \
+             survivor first",
             name(member)
         )));
     }
@@ -79,8 +81,8 @@ fn build(flags: Flags<'_>, dir: &Path, copy: &Path, runtime: &Runtime) -> Result
     let removed = Vec::from_iter(inspection.others.iter().map(|(member, _)| name(member)));
     if !removed.is_empty() {
         eprintln!(
-            "{} becomes the only member of its cluster. Removed for good: {}. If one of them is sound, make \
-             that one the survivor.",
+            "{} becomes the only member of its cluster. Removed for good: {}. If one of the \
+             removed members is undamaged, make that member the survivor instead.",
             found.name(),
             removed.join(", ")
         );

@@ -32,11 +32,13 @@ pub(super) fn survivor(flags: Flags<'_>, inspection: &Inspection) -> Result<(), 
         if flags.is_on("yes") && !flags.is_on("dry-run") {
             go_on_alone(flags, found, floor)?;
             eprintln!(
-                "Members that these files do not know can no longer join with their old data."
+                "Members that are not listed in this data directory can no longer join with their \
+                 old data."
             );
         } else {
             eprintln!(
-                "Nothing was changed. If other members have joined since, --yes keeps them out."
+                "Nothing was changed. If this directory is an older copy and other members have \
+                 joined since, add --yes to keep them out."
             );
         }
         eprintln!(
@@ -51,7 +53,8 @@ pub(super) fn survivor(flags: Flags<'_>, inspection: &Inspection) -> Result<(), 
     let removed: Vec<String> = removed.collect();
     eprintln!(
         "{} in {dir} becomes the only member of its cluster and keeps all its keys.\nRemoved for \
-         good: {}. Writes that only they had are lost, and they cannot start on their data again.",
+         good: {}. This member may lack recent writes, which are then lost. The removed members \
+         cannot start on their old data again.",
         found.name(),
         removed.join(", "),
     );
@@ -85,10 +88,11 @@ pub(super) fn go_on_alone(flags: Flags<'_>, found: &Found, floor: i64) -> Result
     let own = found.survey.own().cloned().unwrap_or_default();
     report_io(|| make_survivor(dir, &own.name, &own.peer_ur_ls)).map_err(Failure::error)?;
     report_io(|| skip_revisions(dir, revisions))
-        .map_err(|error| Failure::error(format!("{error}: run this again")))?;
+        .map_err(|error| Failure::error(format!("{error}: run this command again")))?;
     if revisions != Revisions::Keep {
         eprintln!(
-            "It serves with a higher revision. Earlier ones are compacted, so watchers list again."
+            "The member will serve with a higher revision. Earlier revisions are compacted, so \
+             watchers must list their keys again."
         );
     }
     set_recovering(false)?;
@@ -124,8 +128,8 @@ fn choose(inspection: &Inspection) -> Result<&Found, Failure> {
         };
         if let Some(found) = inspection.found.iter().find(has_removed) {
             return Err(Failure::error(format!(
-                "the cluster has gone on without {}: {} runs and has removed it; use --rejoin with \
-                 a client URL of {}",
+                "the cluster has continued without {}: {} runs and has removed it; use --rejoin \
+                 with a client URL of {}",
                 found.name(),
                 name(member),
                 name(member)
@@ -143,8 +147,8 @@ fn choose(inspection: &Inspection) -> Result<&Found, Failure> {
     match &inspection.found[..] {
         [found] => Ok(found),
         _ => Err(Failure::error(format!(
-            "--survivor takes one --data-dir, that of the member that goes on; the most advanced \
-             is {}",
+            "--survivor takes one --data-dir, the directory of the survivor; the most advanced is \
+             {}",
             newest.dir
         ))),
     }
@@ -154,7 +158,9 @@ fn choose(inspection: &Inspection) -> Result<&Found, Failure> {
 pub(super) fn confirm() -> Result<(), Failure> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
-        return Err(Failure::error("nothing was changed: there is no terminal to ask; add --yes"));
+        return Err(Failure::error(
+            "nothing was changed: there is no terminal to ask for confirmation; add --yes",
+        ));
     }
     eprint!("Type yes to do this: ");
     std::io::stderr().flush().map_err(Failure::error)?;

@@ -50,7 +50,7 @@ impl Layout {
             (Some(given), _) if prefixes.contains(given) => Ok(Self::new(given, prefixes)),
             (None, Some(only)) if prefixes.len() == 1 => Ok(Self::new(only, prefixes)),
             _ => Err(format!(
-                "the data have Kubernetes' objects below {}: choose with --etcd-prefix",
+                "the data has Kubernetes objects under {}: choose with --etcd-prefix",
                 all.join(" and ")
             )),
         }

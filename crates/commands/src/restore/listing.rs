@@ -214,7 +214,8 @@ pub(crate) fn table(rows: &[Row]) -> String {
     }
     let mut text = kelson_report::text::columns(lines, &[2, 3]);
     if rows.iter().any(|row| row.compacted.is_some()) {
-        text += "* The accident may have begun before the history, whose earlier revisions are compacted.\n";
+        text +=
+            "* The accident may have begun earlier: the revisions before these are compacted.\n";
     }
     text
 }

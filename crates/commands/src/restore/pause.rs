@@ -68,8 +68,9 @@ impl Pause {
         match self.are_stopped {
             true => Ok(false),
             false => Err(format!(
-                "cannot pause kube-controller-manager, because {reason}. It would delete or recreate what comes \
-                 back: stop it on all nodes, repeat this with --controllers-stopped, and start it again"
+                "cannot pause kube-controller-manager, because {reason}. The controllers would \
+                 delete or recreate the restored objects: stop kube-controller-manager on all \
+                 nodes, repeat this command with --controllers-stopped, and then start it again"
             )),
         }
     }
@@ -78,8 +79,8 @@ impl Pause {
     pub(super) fn announcement(&self, live: &Live<'_>) -> Result<&'static str, String> {
         Ok(match self.is_needed(live)? {
             true => {
-                "pause kube-controller-manager by holding its Lease: the active one exits, and must be restarted, as \
-                 the kubelet and systemd do"
+                "pause kube-controller-manager by holding its Lease: the active instance exits \
+                 and must be restarted, which the kubelet and systemd do automatically"
             }
             false => "",
         })
@@ -98,7 +99,8 @@ impl Pause {
             false => before.duration + RENEW_EVERY,
         };
         eprintln!(
-            "pausing kube-controller-manager by holding its Lease: the active one exits within {} s",
+            "pausing kube-controller-manager by holding its Lease: the active instance exits \
+             within {} s",
             wait.as_secs()
         );
         let until = Instant::now() + wait;

@@ -139,8 +139,9 @@ fn explain(plan: &Plan<'_>, id: Id, refusal: &Refusal, request: &Request<'_>) ->
         Refusal::Because(reason) => reason.clone(),
         // A plain repetition would have two deletions to choose from, so the command names the interval.
         Refusal::Dependent(dependent) => format!(
-            "it was recreated, and Kubernetes would delete {dependent} with the new one. To replace the new one, \
-             delete it with `kubectl delete --cascade=orphan`, and run: {}",
+            "it was recreated, and Kubernetes would delete {dependent} together with the new \
+             object. To replace the new object, delete it with `kubectl delete \
+             --cascade=orphan`, and run: {}",
             request.command
         ),
         Refusal::Claims(names) => {
@@ -148,8 +149,9 @@ fn explain(plan: &Plan<'_>, id: Id, refusal: &Refusal, request: &Request<'_>) ->
                 quoted(&format!("persistentvolumeclaim/{}", shown(name.as_bytes()))).into_owned()
             });
             format!(
-                "claims of its pods are deleted, so it would start with empty ones. Create new claims with their names, \
-                 or restore them with it: {undo} {}{point}{flags}",
+                "claims of its pods are deleted, so its pods would start with empty volumes. \
+                 Create new claims with their names, or restore them with it: {undo} \
+                 {}{point}{flags}",
                 Vec::from_iter(words).join(" ")
             )
         }
@@ -170,7 +172,8 @@ fn explain(plan: &Plan<'_>, id: Id, refusal: &Refusal, request: &Request<'_>) ->
         ),
         Refusal::Doubt(Doubt::DeletedAgain) => {
             format!(
-                "it came back after this deletion, and was deleted again. For its last version: {undo}{flags}"
+                "it existed again after this deletion, and was deleted again. For its last \
+                 version: {undo}{flags}"
             )
         }
     }
@@ -186,7 +189,7 @@ pub(super) fn problems(plan: &Plan<'_>, nearby: &Nearby, request: &Request<'_>) 
     for id in ids {
         match &plan.fates[id] {
             Fate::Conflict(reason) if *saved.value(id) == Value::Opaque => conflicts.push(format!(
-                "{}: {reason}, as far as its encryption lets one tell",
+                "{}: {reason}, as far as can be determined for an encrypted object",
                 saved.title(id)
             )),
             Fate::Conflict(reason) => conflicts.push(format!("{}: {reason}", saved.title(id))),
@@ -211,9 +214,13 @@ pub(super) fn problems(plan: &Plan<'_>, nearby: &Nearby, request: &Request<'_>) 
         request.command
     );
     let all = [
-        ("these cannot be brought back", refusals, ""),
+        ("these cannot be restored", refusals, ""),
         ("these exist with other content, and stay as they are", conflicts, &overwrite),
-        ("these claims may not find their data, which are in no backup", losses, ""),
+        (
+            "these claims may not find their data, because volume contents are not in the backups",
+            losses,
+            "",
+        ),
         (
             "encryption at rest hides whether these were deleted as dependents of a named object, so they stay deleted",
             with_commands(&nearby.possible_dependents),

@@ -141,8 +141,8 @@ impl<'a> Selection<'a> {
             let origin = deletions.all[deletions.origin(at)].deletion;
             if origin.is_open && deletions.all[deletions.origin(at)].is_requested() {
                 return Err(format!(
-                    "the interval has a part of the deletion of {}, whose beginning is compacted: name a snapshot or a \
-                     repository with --from",
+                    "the interval contains only part of the deletion of {}, whose beginning is \
+                     compacted: name a snapshot or a repository with --from",
                     deletions.layout.title(&origin.key, &origin.object.kind)
                 ));
             }
@@ -365,8 +365,7 @@ impl Keys {
         };
         if objects.iter().filter(|key| layout.parse(key).is_none()).any(is_of_other) {
             return Err(
-                "the keys are objects of several clusters of Kubernetes: name a longer prefix"
-                    .into(),
+                "the keys are objects of several Kubernetes clusters: name a longer prefix".into(),
             );
         }
         objects.retain(|key| layout.parse(key).is_some());

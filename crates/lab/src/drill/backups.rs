@@ -90,11 +90,17 @@ pub(super) async fn deleted_namespace(stage: &mut Stage) -> Result<(), String> {
         json!({"holderIdentity": "cp1", "leaseDurationSeconds": 1, "renewTime": now()});
     write(&[lease]).await?;
 
-    stage.tell("Ask what was deleted. Without --from, the store's own history of the last minutes answers.");
+    stage.tell(
+        "List what was deleted. Without --from, the command searches the store's own history of \
+         the last minutes.",
+    );
     stage.kelson("undo --from backups").await?;
     stage.tell("See what the namespace had before its deletion began.");
     stage.kelson("undo namespace/shop --from backups --dry-run").await?;
-    stage.tell("Bring it back, while the controllers are paused. What has changed elsewhere since then stays.");
+    stage.tell(
+        "Restore the namespace while the controllers are paused. All other changes since the \
+         deletion are kept.",
+    );
     stage.kelson("undo namespace/shop --from backups").await?;
     let all = RangeRequest { keys_only: false, ..all_keys("/registry/") };
     let found = load::answer(|| clients[1].call(all.clone())).await?;
@@ -126,7 +132,7 @@ pub(super) async fn restore(stage: &mut Stage) -> Result<(), String> {
     begin(stage).await?;
     let backup = backup_of(stage, 50).await?;
     stage.load()?.goes_on().await?;
-    stage.tell("A faulty program deletes the data of all others.");
+    stage.tell("A faulty program deletes the data of all other programs.");
     stage.kelson(&format!("del --prefix {}", load::PREFIX)).await?;
 
     stage.tell("Stop all members, and keep their data until all is well.");
@@ -136,7 +142,7 @@ pub(super) async fn restore(stage: &mut Stage) -> Result<(), String> {
         stage.rename(&dir, &format!("{}-before", name(number)))?;
     }
     stage.load()?.goes_back_to(backup);
-    stage.tell("Restore each of them to a revision before the deletion.");
+    stage.tell("Restore each member to a revision before the deletion.");
     stage.kelson("backup list --from backups").await?;
     let all = stage.initial_cluster(",");
     let command = |stage: &Stage, number| {

@@ -26,14 +26,15 @@ pub(super) async fn expired_certificate(stage: &mut Stage) -> Result<(), String>
     sleep(LIFETIME + Duration::from_secs(1)).await;
 
     stage.tell(
-        "They have run out. Open connections go on, but new ones fail, also between members.",
+        "The certificates have expired. Open connections keep working, but new connections fail, \
+         also between members.",
     );
     stage.kelson_fails("endpoint health").await?;
     let (_, [follower, _]) = stage.leader().await?;
     stage.kelson(&format!("lab restart {}", name(follower))).await?;
     stage.load()?.goes_on().await?;
 
-    stage.tell("Put new ones in their place. No member has to restart.");
+    stage.tell("Replace the certificate files. No member has to restart.");
     certs.issue(RENEWED, &stage.dir.join("new"))?;
     replace(stage, "new")?;
     stage.kelson_soon("endpoint health").await?;

@@ -81,7 +81,7 @@ async fn fill_volume(stage: &mut Stage, dir: &Path) -> Result<(), String> {
     stage.kelson("lab status").await?;
     stage.load()?.goes_on().await?;
 
-    stage.tell("Make room again. The member does the rest.");
+    stage.tell("Free the disk space. The member then recovers automatically.");
     stage.remove(&filler)?;
     stage.kelson_soon("endpoint health --cluster").await?;
     stage.load()?.goes_on().await
@@ -127,7 +127,9 @@ async fn full_quota(stage: &mut Stage) -> Result<(), String> {
     }
     stage.kelson("alarm list").await?;
 
-    stage.tell("Delete what nobody needs, and the history. The alarm ends by itself.");
+    stage.tell(
+        "Delete the unneeded keys, and compact the history. The alarm then ends automatically.",
+    );
     stage.kelson("del --prefix big/").await?;
     let read = RangeRequest { key: "big/".into(), ..Default::default() };
     let read = answer(|| clients[0].call(read.clone())).await?;

@@ -57,7 +57,7 @@ pub(super) async fn lost_quorum(stage: &mut Stage) -> Result<(), String> {
         stage.remove(&dir)?;
     }
 
-    stage.tell("Look at what is left, and let it go on alone.");
+    stage.tell("Inspect the remaining member, and make it the only member.");
     let dir = stage.data_dir(left);
     stage.kelson(&format!("lab stop {}", name(left))).await?;
     stage.kelson(&format!("recover --data-dir {dir}")).await?;
@@ -76,12 +76,12 @@ pub(super) async fn lost_quorum(stage: &mut Stage) -> Result<(), String> {
 pub(super) async fn moved_addresses(stage: &mut Stage) -> Result<(), String> {
     stage.prepare(false, &[])?;
     stage.begin().await?;
-    stage.tell("All machines are shut down, and have other addresses when they are back.");
+    stage.tell("All machines are shut down, and come back with different addresses.");
     stage.kelson("lab quit").await?;
     stage.stop_lab().await?;
     stage.move_members()?;
 
-    stage.tell("Tell each member the new addresses of all, and start them.");
+    stage.tell("Record the new addresses in every member, and start the members.");
     let all = stage.initial_cluster(" ");
     let command = |dir| format!("readdress --data-dir {dir} {all}");
     stage.kelson(&command(stage.data_dir(1))).await?;
@@ -101,7 +101,7 @@ pub(super) async fn zone_loss(stage: &mut Stage) -> Result<(), String> {
     stage.tell(&format!("Nobody can reach the zone of {}, the leader.", name(away)));
     stage.kelson(&format!("lab isolate {}", name(away))).await?;
     stage.load()?.goes_on().await?;
-    stage.tell("The others go on.");
+    stage.tell("The other members continue to serve.");
     sleep(ZONE_AWAY).await;
     stage.kelson("lab status").await?;
     stage.load()?.goes_on().await?;

@@ -66,7 +66,7 @@ impl Stage {
         DirBuilder::new().mode(0o700).create(dir).map_err(failed)?;
         let dir = fs::canonicalize(dir).map_err(failed)?;
         let binary = std::env::current_exe()
-            .map_err(|error| format!("cannot tell this program's path: {error}"))?;
+            .map_err(|error| format!("cannot determine this program's path: {error}"))?;
         let lab_dir = LabOptions {
             dir: dir.join(LAB).display().to_string(),
             base_port,

@@ -10,12 +10,13 @@ use super::gather::{Found, SET_ASIDE_MAX};
 use crate::plan::facts::{Log, Member, Others, Own};
 use crate::plan::{Loss, Refusal, Way};
 
-pub(crate) const SALVAGE: &str = "restore a backup into another directory, or run `kelson recover --data-dir \
-     DIR --survivor --skip-damaged`, which goes on with what can be read, and lists what it has lost";
+pub(crate) const SALVAGE: &str = "restore a backup into another directory, or run `kelson recover \
+    --data-dir DIR --survivor --skip-damaged`, which continues with the readable data, and lists \
+    what is lost";
 
 /// For damage that a start mends from the log.
-pub(crate) const REBUILD: &str =
-    "start this member: its log has all entries, and a start restores a damaged state from them";
+pub(crate) const REBUILD: &str = "start this member: its log has all entries, so the member \
+    rebuilds the damaged state at startup";
 
 impl Found {
     /// The error for a refusal that rests on the files alone.
@@ -26,28 +27,31 @@ impl Found {
         match refusal {
             Refusal::Unknown => self.unknown.remove(0),
             Refusal::StrayDatabase => StartError::Refused(format!(
-                "{path} is a database of etcd that this member has not written, and Kelson keeps its data \
-                 elsewhere: to serve its keys, run `kelson snapshot restore` on it, into an empty directory; \
-                 to serve those of this member, move it out of {data_dir}"
+                "{path} is an etcd database that this member has not written, and Kelson keeps \
+                 its data elsewhere: to serve its keys, run `kelson snapshot restore` on it, \
+                 into an empty directory; to serve this member's keys, move the file out of \
+                 {data_dir}"
             )),
             Refusal::Remains => TakeoverError::Refused(format!(
-                "{data_dir} has no member, but {path} shows that it had one: restore a snapshot there, or \
-                 join the cluster with --initial-cluster-state=existing; to found a new cluster with an empty \
-                 store, delete {path}"
+                "{data_dir} has no member, but {path} shows that it had one: restore a snapshot \
+                 there, or join the cluster with --initial-cluster-state=existing; to bootstrap \
+                 a new cluster with an empty store, delete {path}"
             ))
             .into(),
             Refusal::NothingToForce => StartError::NothingToForce,
             Refusal::Vanished => StartError::Lost {
                 member,
-                damage: format!("the files in {data_dir} were moved or removed while this member ran"),
-                advice: "put them back, or restore a backup there; a start on the empty directory founds a new \
-                         cluster with an empty store"
+                damage: format!(
+                    "the files in {data_dir} were moved or removed while this member ran"
+                ),
+                advice: "put them back, or restore a backup there; a start on the empty directory \
+                     would bootstrap a new cluster with an empty store"
                     .to_owned(),
                 needs_replacing: true,
             },
-            Refusal::Recovering => {
-                StartError::Refused("`kelson recover --survivor` was interrupted: run it again".to_owned())
-            }
+            Refusal::Recovering => StartError::Refused(
+                "`kelson recover --survivor` was interrupted: run it again".to_owned(),
+            ),
             Refusal::Diverged | Refusal::Lost(Loss::Fenced, _) => {
                 StartError::fenced(member.unwrap_or_default(), self.fence.unwrap_or(Fence::Emptied))
             }
@@ -73,28 +77,29 @@ impl Found {
                 old_binary(config)
             ),
             Way::OldBinary => format!(
-                "delete nothing: {}; only if etcd fails, too, {REPLACE}; if no other member is sound, {SALVAGE}",
+                "delete nothing: {}; only if etcd fails, too, {REPLACE}; if no other member is \
+                 intact, {SALVAGE}",
                 old_binary(config)
             ),
             Way::Fetch => format!(
-                "delete nothing, and start this member as usual: it fetches the state of another one; if no \
-                 member has a sound one, {SALVAGE}"
+                "delete nothing, and start this member as usual: it fetches the state of another \
+                 member; if no member has an intact state, {SALVAGE}"
             ),
             Way::Replace => {
-                format!("delete nothing, but {REPLACE}; if no other member is sound, {SALVAGE}")
+                format!("delete nothing, but {REPLACE}; if no other member is intact, {SALVAGE}")
             }
             Way::Salvage => format!("delete nothing, because this may be the only copy: {SALVAGE}"),
         };
         if let Own::Member(Member { log, others, .. }) = self.facts.own {
             if others == Others::GaveTooOften {
                 advice += &format!(
-                    "; no state is fetched after {SET_ASIDE_MAX} damaged ones, until the disk is checked and \
-                     `member/state.bad-*` are deleted"
+                    "; after {SET_ASIDE_MAX} damaged states, the member fetches no new state: \
+                     check the disk, then delete `member/state.bad-*`"
                 );
             }
             if log == Log::Lost && way != Way::OldBinary {
-                advice += "; a copy of the directory of a running member is no backup: `etcdctl snapshot \
-                           save` makes one";
+                advice += "; a copy of the directory of a running member is not a backup: use \
+                    `etcdctl snapshot save`";
             }
         }
         advice

@@ -289,8 +289,8 @@ impl Found {
             Some(Err(error)) => error.to_string(),
             // A member writes its first vote before its identity.
             None => {
-                "the log of this member is gone, and with it what it had promised to the other \
-                     members"
+                "the log of this member is gone, including its votes and the entries that it has \
+                 acknowledged"
                     .to_owned()
             }
         };
@@ -414,7 +414,7 @@ fn membership_in(state: &StateSummary) -> Result<Option<(LogId, Membership)>, St
     if at > applied {
         let [at, applied] = [at, applied].map(|id| id.index);
         return Err(format!(
-            "the members are those of entry {at}, but the state ends with {applied}"
+            "the member list is from entry {at}, but the state ends with entry {applied}"
         ));
     }
     codec::decode_membership(bytes).map(|it| Some((at, it))).map_err(|error| error.to_string())

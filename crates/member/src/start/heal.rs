@@ -59,7 +59,7 @@ async fn replace(config: &NodeConfig, urls: &[String], old_id: Option<u64>) -> R
     else {
         let dir = config.data_dir.display();
         let fix = format!("check the disk, then delete {dir}/before-heal-*");
-        return Err(format!("it has done so {ASIDE_MAX} times: {fix}").into());
+        return Err(format!("it has already healed {ASIDE_MAX} times: {fix}").into());
     };
     if urls.is_empty() {
         return Err("neither its data nor --initial-cluster name another member".into());
@@ -75,7 +75,7 @@ async fn replace(config: &NodeConfig, urls: &[String], old_id: Option<u64>) -> R
         "old-files" = %replacement.aside.display(),
         event = "healed",
         detail = format!("{} has set its damaged files aside, and joins again", config.name),
-        "this member was replaced, and gets its data from the others"
+        "this member was replaced, and gets its data from the other members"
     );
     Ok(())
 }

@@ -68,7 +68,7 @@ pub(super) async fn fetch_state(
 ) -> Result<bool, StartError> {
     tracing::error!(
         damage = found.damage.join("; "),
-        "the state cannot be used; fetching that of another member"
+        "the state cannot be used; fetching the state of another member"
     );
     config.standby.send_replace(Some(Standby::Repairs));
     let mut own = kelson_storage::blocking(|| {
@@ -95,7 +95,8 @@ async fn ask_until_answered(
         let mut reasons = Vec::new();
         let mut may_wait = false;
         let mut advice = format!(
-            "start the other members; if all have lost theirs, stop this one, and {SALVAGE}"
+            "start the other members; if all members have lost their state, stop this member, and \
+             {SALVAGE}"
         );
         for url in urls {
             let Err(failure) = fetch(config, own, url, needed).await else { return true };
@@ -157,7 +158,7 @@ async fn fetch(
     };
     let received = blocking(is_simulated, check).await?;
     if received.applied() != applied {
-        return Err(not_now("its state is not of the position that it was said to be"));
+        return Err(not_now("its state is not at the log position that it announced"));
     }
     own.vote = vote_after(own.vote, theirs, own.identity.member_id);
     let files = own.clone();
@@ -194,7 +195,7 @@ fn check_room(data_dir: &DataDir, bytes: u64) -> Result<(), Failure> {
         movable += &format!(" or {}", shown(&earlier));
     }
     Err(Failure::NoRoom(format!(
-        "it needs {} MiB more on this disk: enlarge that, or move {movable} to another one",
+        "it needs {} MiB more on this disk: enlarge the disk, or move {movable} to another disk",
         lacking.div_ceil(1 << 20),
     )))
 }
@@ -226,7 +227,7 @@ async fn begin(
 }
 
 async fn next(parts: &mut Streaming<SnapshotPart>) -> Result<Option<Part>, Failure> {
-    let late = |_| not_now("its state stopped coming");
+    let late = |_| not_now("the transfer of its state has stalled");
     let part = tokio::time::timeout(CHUNK_TIMEOUT, parts.message()).await.map_err(late)?;
     Ok(part.map_err(|status| not_now(status.message()))?.and_then(|part| part.part))
 }

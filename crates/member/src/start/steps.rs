@@ -49,8 +49,8 @@ pub async fn prepare(config: &NodeConfig) -> Result<Prepared, StartError> {
         if step != Plan::Wait && taken.contains(&step) {
             let damage = found.damage.join("; ");
             return Err(StartError::Refused(format!(
-                "the files have changed during the start, or the disk loses what it is given: {step:?} had no \
-                 effect: {damage}"
+                "the files have changed during the start, or the disk loses writes: {step:?} had \
+                 no effect: {damage}"
             )));
         }
         taken.push(step);
@@ -179,12 +179,18 @@ impl Start<'_> {
                 self.asked.as_ref().expect("it waits because of them");
             let advice = match answers.cluster {
                 Cluster::Omits => format!(
-                    "a cluster runs, but does not list it: run `etcdctl member add {name} --peer-urls={}`",
+                    "a cluster is running, but does not list this member: run `etcdctl member add \
+                     {name} --peer-urls={}`",
                     advertise_peer_urls.join(",")
                 ),
-                _ if self.config.initial_state_existing => "start a member that has data".to_owned(),
-                _ => "start all members of --initial-cluster: they found a cluster only if none has data"
-                    .to_owned(),
+                _ if self.config.initial_state_existing => {
+                    "start a member that has data".to_owned()
+                }
+                _ => {
+                    "start all members of --initial-cluster: they bootstrap a new cluster only if \
+                     none of them has data"
+                        .to_owned()
+                }
             };
             if rounds % (10 * SILENT_ROUNDS) == SILENT_ROUNDS {
                 tracing::warn!(reason, "this member has no data, and waits; {advice}");

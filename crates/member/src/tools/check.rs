@@ -166,7 +166,7 @@ fn problems(config: &NodeConfig, found: &mut Found) -> Vec<String> {
             {
                 problems.push(found.refusal(config, refusal).to_string());
             }
-            "see to the other problem first".to_owned()
+            "fix the other problem first".to_owned()
         }
     };
     problems.extend(found.damage.iter().map(|damage| format!("{damage}; {advice}")));
@@ -182,7 +182,9 @@ fn report_unknown_files(member_dir: &Path, report: &mut CheckReport) {
             let text = "a damaged state that was set aside; it may be deleted";
             report.facts.push(format!("{}: {text}", entry.path().display()));
         } else if !KNOWN_NAMES.contains(&name.as_str()) && !name.starts_with("fenced-") {
-            report.facts.push(format!("{}: not ours, not looked at", entry.path().display()));
+            report
+                .facts
+                .push(format!("{}: not a Kelson file, and not checked", entry.path().display()));
         }
     }
 }

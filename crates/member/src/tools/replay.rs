@@ -25,8 +25,8 @@ pub fn read_member(data_dir: &Path) -> Result<(StoppedMember, usize), StartError
     let (applied, purged) = (stopped.reader.applied().index, log.summary().purged.index);
     if applied < purged {
         return Err(StartError::Refused(format!(
-            "the state ends with entry {applied}, but the log begins after entry {purged}; `kelson check` \
-             says what to do"
+            "the state ends with entry {applied}, but the log begins after entry {purged}; \
+             `kelson check` shows what to do"
         )));
     }
     let mut replayed = 0;

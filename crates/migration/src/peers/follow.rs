@@ -113,8 +113,8 @@ fn translate(local: &Local, previous: LogId, entries: Vec<RaftEntry>) -> Option<
         let id = id_of(&entry);
         let stop = |reason: &dyn std::fmt::Display| -> ! {
             let text = format!(
-                "entry {} from etcd cannot be applied: {reason}. This member has not accepted it. Give \
-                 the member back to etcd with `kelson export --in-place`",
+                "entry {} from etcd cannot be applied: {reason}. This member has not accepted it. \
+                 Roll the member back to etcd with `kelson export --in-place`",
                 id.index
             );
             abort("follow etcd", &text)

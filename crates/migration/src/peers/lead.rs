@@ -94,7 +94,11 @@ async fn change_members(link: &EtcdLink, entry: RaftEntry) -> Result<(), String>
                     local.forwarder.forward_batch(leader, with_original(&[], Some(entry)).0, None);
                 return passed.await.map_err(|error| error.to_string());
             }
-            _ => return Err("it changes the members, and another Kelson leads".to_owned()),
+            _ => {
+                return Err(
+                    "it is a membership change, and another Kelson member is the leader".to_owned()
+                );
+            }
         }
         tokio::time::sleep(local.election_timeout / 50).await;
     }

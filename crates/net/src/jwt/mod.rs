@@ -52,7 +52,8 @@ impl Jwt {
             tracing::warn!(option = name, "unknown JWT option");
         }
         let ttl = option("ttl").map_or(Ok(TTL), |ttl| {
-            parse_duration(ttl).ok_or_else(|| format!("ttl \"{ttl}\" is no duration like 10m"))
+            parse_duration(ttl)
+                .ok_or_else(|| format!("ttl \"{ttl}\" is not a duration such as 10m"))
         })?;
         let method = option("sign-method").ok_or("sign-method is missing, as in RS256")?;
         let algorithm = Algorithm::by_name(method)?;

@@ -51,7 +51,7 @@ pub fn ensure_self_signed(
     write(&cert, &cert_pem).map_err(failed(&cert))?;
     tracing::warn!(
         "cert-file" = settings.cert_file,
-        "created a self-signed certificate: clients cannot tell this member from another"
+        "created a self-signed certificate: clients cannot verify the identity of this member"
     );
     Ok(())
 }

@@ -219,7 +219,8 @@ impl Backups {
         };
         tracing::warn!(
             error,
-            "cannot read the backup repository, so the new revision follows the clock alone"
+            "cannot read the backup repository, so the new revision is derived from the clock \
+             alone"
         );
         0
     }
@@ -259,7 +260,8 @@ impl Backups {
         // send fails.
         let has_worked =
             self.requests.send(request).await.is_err() || is_done.await.is_err() && is_saved();
-        let failure = "the backup is verified, but the changes before it are not saved: the member's log says why";
+        let failure = "the backup is verified, but the changes before it are not saved: the \
+            member's log shows the cause";
         has_worked.then_some(()).ok_or(failure.to_owned())
     }
 
@@ -286,7 +288,8 @@ impl Backups {
         };
         if tokio::time::timeout(STOP_WAIT, saving).await.is_err() {
             tracing::warn!(
-                "the last changes are not saved within {STOP_WAIT:?}; the next leader does that"
+                "the last changes were not saved within {STOP_WAIT:?}; the next leader will save \
+                 them"
             );
         }
     }

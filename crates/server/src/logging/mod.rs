@@ -98,10 +98,14 @@ pub fn start(config: &Config) -> io::Result<()> {
             tracing::warn!(%error, "the log is not rotated: correct --log-rotation-config-json")
         }
         Some(_) if !rotates => {
-            tracing::warn!("the log is not rotated: name a file in --log-outputs, and no link")
+            tracing::warn!(
+                "the log is not rotated: --log-outputs must name a file that is not a link"
+            )
         }
         Some(Ok(rules)) if rules.localtime => {
-            tracing::warn!("localtime is accepted without effect: full log files are named in UTC")
+            tracing::warn!(
+                "localtime is accepted without effect: rotated log files are named in UTC"
+            )
         }
         _ => {}
     }

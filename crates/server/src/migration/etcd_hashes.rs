@@ -33,8 +33,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// This member's keys differ from those of a majority of the voters.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "at revision {revision}, the keys of this member differ from those of {members}, which are a majority \
-     and agree. This member stops, so that no client sees them. Do not migrate further members. {}",
+    "at revision {revision}, the keys of this member differ from those of {members}, which are a \
+     majority and agree. This member stops, so that no client sees its keys. Do not migrate \
+     further members. {}",
     replacement(&format!("{own:x}"))
 )]
 pub struct DiffersFromEtcd {
@@ -216,7 +217,7 @@ pub(crate) async fn compare(migration: &Migration) -> Result<(), DiffersFromEtcd
     for id in news(Doubt::Wrong) {
         let member = named(app, &[id]);
         let fix = replacement(&format!("{id:x}"));
-        tracing::error!(revision, member, fix, "a member has other keys than the majority");
+        tracing::error!(revision, member, fix, "a member has diverged from the majority");
     }
     if !news(Doubt::Undecided).is_empty() {
         let sides: Vec<String> = tally.groups().map(|ids| named(app, ids)).collect();

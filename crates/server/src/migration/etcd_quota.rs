@@ -42,6 +42,6 @@ pub(crate) async fn note_quota(app: &App, config: &Config) {
     let flag = config.quota_flag();
     let noted = tokio::task::spawn_blocking(move || Note::Quota.keep(&reader, flag)).await;
     if let Ok(Err(error)) = noted {
-        tracing::warn!(%error, "cannot record the quota; give `kelson export` --quota-backend-bytes");
+        tracing::warn!(%error, "cannot record the quota; pass --quota-backend-bytes to `kelson export`");
     }
 }

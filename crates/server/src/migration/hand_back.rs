@@ -51,7 +51,7 @@ impl Migration for MigrationService {
         let has_run = |row: &&Member| !row.client_ur_ls.is_empty() || app.node.may_run_etcd(row.id);
         let row = row.filter(has_run).cloned();
         let row = row.ok_or_else(|| {
-            Status::not_found(format!("no member that has run is called {member:?}"))
+            Status::not_found(format!("no started member has the name or id {member:?}"))
         })?;
         let rule = QuotaRule { flag: quota_bytes, is_ignored: ignores_quota };
         let quota = super::etcd_quota::check(app, row.id, rule).await?.to_string();
@@ -137,8 +137,8 @@ async fn wait_until_saved(
                 }
                 Ok(Some(durable)) if durable < index => {
                     return Err(Status::failed_precondition(format!(
-                        "member {:x} has not saved the announcement: check its disk, and run this \
-                         command again",
+                        "member {:x} has not saved the hand-back to disk: check its disk, and run \
+                         this command again",
                         member.id
                     )));
                 }

@@ -56,8 +56,9 @@ pub(crate) async fn run(migration: Arc<Migration>, connections: Arc<Probes>) {
 fn note_proxy(migration: &Migration, member: u64, url: String, how: String) {
     let text = format!("{url}: {how}");
     if migration.http1_proxies.lock().insert(url, text.clone()).is_none() {
-        let words = "a peer URL leads through a proxy that passes no HTTP/2, which members of Kelson need between \
-                     them: let the proxy pass TCP or speak HTTP/2 to its member, and migrate no other member until then";
+        let words = "a peer URL leads through a proxy that does not pass HTTP/2, which Kelson \
+            needs between members: let the proxy pass TCP or speak HTTP/2 to its member, and \
+            migrate no other member until then";
         let detail = format!("A proxy passes no HTTP/2 at {text}");
         // The text is also logged in the field `error`, so that it appears beside the errors of the
         // failed RPCs, which name only the symptom.

@@ -220,7 +220,8 @@ pub(crate) async fn check_at_start(app: &App) -> Result<(), Inconsistent> {
     tracing::error!(
         revision,
         members = sides.join(" against "),
-        "found different hash values from remote peer; no majority is against this member, so it serves"
+        "found different hash values from remote peer; no majority disagrees with this member, so \
+         it continues to serve"
     );
     Ok(())
 }

@@ -64,7 +64,7 @@ pub(super) fn restart_process(reason: Reason, text: &str) -> ! {
     // after a rollback. The first argument is kept, because the binary may be installed as `etcd`
     // and detects that from this argument.
     let Err(error) = exec("/proc/self/exe".into(), std::env::args_os(), environment);
-    tracing::error!(%error, "cannot start again; the next start goes on from here");
+    tracing::error!(%error, "cannot restart this process; the next start resumes from this point");
     std::process::abort()
 }
 

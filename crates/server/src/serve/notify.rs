@@ -19,7 +19,7 @@ pub(super) fn notify(state: &str) -> io::Result<bool> {
 /// Logs a warning if the service manager could not be notified.
 pub(super) fn log_failure(result: io::Result<bool>) {
     if let Err(error) = result {
-        tracing::warn!(%error, "cannot tell the service manager how the start goes on");
+        tracing::warn!(%error, "cannot report the startup progress to the service manager");
     }
 }
 

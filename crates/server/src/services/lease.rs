@@ -164,7 +164,7 @@ impl Lease for LeaseService {
             let lease = format!("{:x}", request.id);
             tracing::warn!(
                 lease,
-                "a mirror writes to this cluster: no lease expires until this one ends"
+                "a mirror writes to this cluster: no lease expires until the mirror's lease ends"
             );
         }
         let is_chosen = request.id != 0;

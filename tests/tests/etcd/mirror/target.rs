@@ -42,7 +42,10 @@ async fn a_lease_that_ends_in_the_target_with_its_keys_ends_the_mirror() {
         level(&source, &target).await;
         Change::Revoke(LEASE).make(target.channel()).await;
         let text = refused(&ended(following));
-        assert!(text.contains("at revision 3 instead of 2: a lease has ended there"), "{text}");
+        assert!(
+            text.contains("at revision 3 instead of 2: a lease has expired in the target"),
+            "{text}"
+        );
     }
 }
 
@@ -63,7 +66,7 @@ async fn a_lease_without_keys_is_granted_again() {
 async fn a_change_during_the_last_comparison_is_noticed() {
     let cases: [(&[Change], &str); 2] = [
         (&[Change::Put("other")], "at revision 3 instead of 2"),
-        (&[Change::Revoke(LEASE)], "lease 4d has just ended"),
+        (&[Change::Revoke(LEASE)], "lease 4d has just expired"),
     ];
     for binary in both() {
         for (changes, expected) in cases {

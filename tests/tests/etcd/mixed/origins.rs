@@ -90,7 +90,7 @@ fn the_only_voter_serves_unless_its_learner_says_otherwise() {
     stage.cluster.stop(0);
     fs::remove_dir_all(&dir).expect("remove");
     fs::rename(&old, &dir).expect("rename");
-    assert!(refusal(&mut stage, 0).contains("by etcd's files the voters are"));
+    assert!(refusal(&mut stage, 0).contains("according to etcd's files, the voters are"));
 
     // Silence costs no quorum.
     stage.cluster.pause(learner);

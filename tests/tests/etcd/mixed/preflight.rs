@@ -151,7 +151,7 @@ fn preflight_takes_no_silence_for_a_yes_and_names_the_damaged_member() {
     mixed.wait_healthy(2);
     let fix = format!("member remove {}", mixed.id(2));
     for member in [0, 2] {
-        says_no(&beside(&mixed.cluster, member), "has other keys than the majority", &fix);
+        says_no(&beside(&mixed.cluster, member), "has diverged from the majority", &fix);
     }
     mixed.cluster.stop(1);
     says_no(&beside(&mixed.cluster, 0), "no hash has a majority", "delete no data");

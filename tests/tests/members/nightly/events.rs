@@ -139,7 +139,7 @@ fn only_root_sees_changes_of_users() {
         &["added a user", "granted a role to", "enabled authentication"],
     );
     let refusal = kelson_at(&member.endpoint(), "events -wjson").failure(1);
-    assert!(refusal.contains("with users, --user root"), "{refusal}");
+    assert!(refusal.contains("--user root if authentication is on"), "{refusal}");
     let seen = kelson_at(&member.endpoint(), "top -wjson").ok();
     assert!(seen.contains("revision") && !seen.contains("ann"), "{seen}");
 }

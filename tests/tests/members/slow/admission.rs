@@ -340,7 +340,7 @@ fn with_auto_heal_an_emptied_majority_founds_no_cluster() {
     [1, 2].into_iter().for_each(|member| wipe(&mut cluster, member));
     [1, 2].into_iter().for_each(|member| cluster.spawn(member));
     for member in [1, 2] {
-        cluster.wait_for_log(member, "they found a cluster only if none has data");
+        cluster.wait_for_log(member, "they bootstrap a new cluster only if none of them has data");
         assert!(http_ok(cluster.client_port(member), "/livez"));
         assert!(!cluster.data_dir(member).join("member").exists());
     }

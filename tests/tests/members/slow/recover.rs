@@ -36,13 +36,13 @@ async fn one_survivor_brings_back_the_cluster() {
     let mut cluster = start::cluster(3, &[]);
     put(&cluster, 1, "a").await;
     let said = recover(&cluster, &[0], &[]).failure(1);
-    assert!(said.contains("stop the member first, which is process"), "{said}");
+    assert!(said.contains("stop the member first; it is process"), "{said}");
 
     // While two others run, nobody has to go on alone.
     cluster.stop(0);
     put(&cluster, 1, "b").await;
     let said = recover(&cluster, &[0], &["--survivor", "--yes"]).failure(1);
-    assert!(said.contains("A majority can still be had"), "{said}");
+    assert!(said.contains("A quorum is still possible"), "{said}");
     cluster.start_member(0);
     put(&cluster, 0, "c").await;
 
@@ -53,7 +53,7 @@ async fn one_survivor_brings_back_the_cluster() {
     assert_eq!(shown["majorityAvailable"], true, "{shown}");
     assert_eq!(shown["found"][1]["name"], "m1", "{shown}");
     let said = recover(&cluster, &[0, 1], &["--survivor", "--yes"]).failure(1);
-    assert!(said.contains("A majority can still be had"), "{said}");
+    assert!(said.contains("A quorum is still possible"), "{said}");
 
     let shown = recover(&cluster, &[0], &[]).ok();
     assert!(shown.contains("There is no majority"), "{shown}");
@@ -68,7 +68,7 @@ async fn one_survivor_brings_back_the_cluster() {
     assert_eq!(keys(&cluster, 0).await, ["a", "b", "c"]);
     put(&cluster, 0, "d").await;
     let said = recover(&cluster, &[1], &["--survivor", "--yes"]).failure(1);
-    assert!(said.contains("the cluster has gone on without m1"), "{said}");
+    assert!(said.contains("the cluster has continued without m1"), "{said}");
 
     // Of two copies of one member, the advice names one.
     cluster.stop(0);

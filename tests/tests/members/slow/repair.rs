@@ -282,7 +282,7 @@ fn a_member_that_is_damaged_again_and_again_refuses() {
     harm(&cluster, 2, "/CURRENT", Harm::Cut);
     cluster.spawn(2);
     cluster.expect_exit(2, 1);
-    assert!(cluster.log(2).contains("no state is fetched after 3 damaged ones"));
+    assert!(cluster.log(2).contains("after 3 damaged states, the member fetches no new state"));
     set_aside(&cluster, 2).iter().for_each(|aside| fs::remove_dir_all(aside).expect("as advised"));
     cluster.spawn(2);
     assert_equal(&cluster, 2, "it is repaired");

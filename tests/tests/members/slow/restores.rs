@@ -199,7 +199,7 @@ async fn keys_are_not_restored_in_doubt() {
     fs::remove_file(&mount).expect("unmounts");
     ctl(&server, "del key");
     assert_contains(keys(&server, &["--before-delete=key"]).failure(1), "may not be saved");
-    assert_contains(keys(&server, &["key", "--latest"]).failure(1), "take --to-revision 4");
+    assert_contains(keys(&server, &["key", "--latest"]).failure(1), "use --to-revision 4");
     assert_eq!(ctl(&server, "get key"), "");
 }
 

@@ -168,7 +168,9 @@ async fn backups_are_made_and_removed_by_command() {
     let whole = fs::read(&newest).expect("reads");
     fs::write(&newest, vec![0; whole.len()]).expect("writes");
     assert!(
-        backup("prune", repo.path(), &["--keep=1"]).failure(1).contains("the older backups stay")
+        backup("prune", repo.path(), &["--keep=1"])
+            .failure(1)
+            .contains("the older backups are kept")
     );
     fs::write(&newest, whole).expect("writes");
     backup("prune", repo.path(), &["--keep=0"]).ok();
@@ -217,6 +219,38 @@ async fn members_need_no_secret_key() {
     let said =
         backup("restore", repo.path(), &[&secret, &to, &format!("--to-revision={before}")]).ok();
     assert!(!said.contains("--backup-") && !said.contains(&secret), "{said}");
+}
+
+/// With only the public key, the refusal once named no flag but `--ignore-backups`.
+#[test]
+fn a_survivor_is_asked_for_the_secret_key() {
+    let repo = temp_dir();
+    let dir = temp_dir();
+    let key_flag = |name: &str, key: &str| {
+        fs::write(dir.path().join(name), key).expect("writes");
+        format!("--backup-key-file={}", dir.path().join(name).display())
+    };
+    let public = key_flag("public", PUBLIC_KEY);
+    let flags = [hourly(repo.path()), vec![public.clone()]].concat();
+    let mut server = Member::start_on(&kelson_binary(), &flags, dir.path().join("data"));
+    ctl(&server, "backup now");
+    server.stop();
+    let copy = dir.path().join("copy");
+    copy_dir(&dir.path().join("data"), &copy);
+
+    // A new user does not raise the revision, so only the decrypted change log shows that the copy
+    // lacks a write.
+    server.spawn();
+    ctl(&server, "backup now");
+    ctl(&server, "user add alice:secret");
+    ctl(&server, "backup now");
+    server.stop();
+    let from = format!("--from={}", repo.path().display());
+    let data = format!("--data-dir={}", copy.display());
+    let refusal =
+        |key: &str| kelson(["recover", "--survivor", "--dry-run", &from, &data, key]).failure(1);
+    assert_contains(refusal(&public), "give the matching secret key with --backup-key-file");
+    assert_contains(refusal(&key_flag("secret", KEYS[0])), "writes that this member lacks");
 }
 
 /// The binary `age` of Debian, which `.ci/run` installs.

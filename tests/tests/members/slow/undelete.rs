@@ -883,7 +883,7 @@ fn a_stateful_set_does_not_come_back_without_the_claims_of_its_pods() {
     store.delete(&keys);
     let follow = |said: Said| {
         let said = said.failure(1);
-        store.follow(said.split_once("would start with empty ones").expect("is refused").1).ok()
+        store.follow(said.split_once("would start with empty volumes").expect("is refused").1).ok()
     };
     let alone = store.undo(&["-n=shop", "sts/db"]);
     assert_eq!(store.exist(keys), [false; 3]);
@@ -991,7 +991,7 @@ fn a_stateful_set_without_pods_does_not_come_back_without_its_claims() {
     );
     store.delete(&keys);
     let refusal = store.undo(&["-n=shop", "sts/db"]).failure(1);
-    store.follow(refusal.split_once("would start with empty ones").expect("is refused").1).ok();
+    store.follow(refusal.split_once("would start with empty volumes").expect("is refused").1).ok();
     assert_eq!(store.exist(keys), [true; 2]);
 }
 

@@ -340,7 +340,7 @@ impl<'a> RecoveryPoints<'a> {
                 .map(|it| format!("--timeline {} --to-revision {}", it.history, it.revision));
             let choices = Vec::from_iter(choices).join(", or ");
             return Err(RecoveryPointError::Unknown(format!(
-                "the clock has shown {time} more than once: choose {choices}"
+                "{time} occurs more than once in the backups: choose {choices}"
             )));
         }
         if let Some(point) = found.pop() {
@@ -404,7 +404,8 @@ impl<'a> RecoveryPoints<'a> {
         let doubt = match (point, missing) {
             _ if let Some(change) = deletion.hidden => super::deletion::advice_if_hidden(change),
             (None, _) => {
-                "no backup has the state before it: `kelson backup list` shows the recovery windows"
+                "no backup has the state before the deletion: `kelson backup list` shows the \
+                 recovery points"
                     .to_owned()
             }
             (_, Some(after)) => format!(
@@ -489,7 +490,7 @@ fn no_deletion(timeline: &str, key: &[u8], is_prefix: bool) -> RecoveryPointErro
 
 fn missing(what: &str, nearest: impl Iterator<Item = String>) -> RecoveryPointError {
     let nearest = match Vec::from_iter(nearest).as_slice() {
-        [] => "`kelson backup list` shows those that can be restored".to_owned(),
+        [] => "`kelson backup list` shows the recovery points".to_owned(),
         nearest => format!("the nearest that can be restored: {}", nearest.join(", ")),
     };
     RecoveryPointError::Unknown(format!("the state at {what} is not in the backups; {nearest}"))

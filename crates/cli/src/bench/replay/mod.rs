@@ -60,10 +60,10 @@ pub(super) async fn run(flags: Flags<'_>, pids: &[i32]) -> Result<Played, Failur
     flags.check_replay().map_err(Failure::error)?;
     let nodes = flags.number("nodes", 1).map_err(Failure::error)?;
     if nodes > NODES_MAX {
-        return Err(Failure::error(format!("--nodes is at most {NODES_MAX}, not {nodes}")));
+        return Err(Failure::error(format!("--nodes must be at most {NODES_MAX}, not {nodes}")));
     }
     let cycle = flags.time("cycle").filter(|cycle| *cycle >= Duration::from_secs(1));
-    let cycle = cycle.ok_or_else(|| Failure::error("--cycle is at least 1s"))?;
+    let cycle = cycle.ok_or_else(|| Failure::error("--cycle must be at least 1s"))?;
     let prefix = flags.text("prefix");
     let duration = flags.time("duration").unwrap_or(DURATION);
     engine::cpu_of_all(pids).map_err(Failure::error)?;

@@ -54,7 +54,7 @@ struct StopSignals {
 
 impl StopSignals {
     fn listen() -> Result<StopSignals, String> {
-        let listen = |kind| signal(kind).map_err(|error| format!("cannot take signals: {error}"));
+        let listen = |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
         let interrupt = SignalKind::interrupt();
         let terminate = SignalKind::terminate();
         Ok(StopSignals { interrupt: listen(interrupt)?, terminate: listen(terminate)? })
@@ -114,7 +114,7 @@ pub(super) async fn run(options: MirrorOptions) -> Result<String, String> {
     tokio::select! {
         ended = connect_and_follow(options, orderly) => ended,
         received = repeated.received_again() => {
-            received.and(Err("stopped before the last comparison; nobody may move yet".to_owned()))
+            received.and(Err("stopped before the last comparison; do not move the clients yet".to_owned()))
         }
     }
 }
@@ -181,24 +181,25 @@ impl Mirror {
         if target_revision > source_revision {
             return Err(format!(
                 "the target is at revision {target_revision}, the source only at \
-                 {source_revision}: it holds something else. Restore a snapshot of the source \
-                 into it, with --keep-revisions"
+                 {source_revision}: the target holds different data. Restore a snapshot of the \
+                 source into it, with --keep-revisions"
             ));
         }
         eprintln!("the target is at revision {target_revision}, the source at {source_revision}");
         if target_revision == 1 {
             let keys = self.target.count(b"\0", b"\0").await?;
             if keys > 0 {
-                return Err(format!("the target is at revision 1 and has {keys} keys: it is odd"));
+                return Err(format!(
+                    "the target is at revision 1, where a store is empty, but has {keys} keys"
+                ));
             }
             return Ok(());
         }
         match self.compare(target_revision).await? {
             None => Ok(()),
             Some(difference) => Err(format!(
-                "both differ at revision {target_revision}: {difference}. The target must be \
-                 empty or hold an \
-                 earlier state of the source"
+                "the clusters differ at revision {target_revision}: {difference}. The target must \
+                 be empty or hold an earlier state of the source"
             )),
         }
     }
@@ -264,7 +265,7 @@ impl Mirror {
             if failed_watches > FAILED_WATCHES_MAX {
                 return Err(self
                     .source
-                    .describe(&format!("its watches end: {}", failed.message())));
+                    .describe(&format!("its watches keep failing: {}", failed.message())));
             }
             eprintln!(
                 "{}",
@@ -317,7 +318,7 @@ impl Mirror {
                     // The watch gets its turn, however long a check takes.
                     ticks.reset();
                     if source_watch.last_message.elapsed() > SILENCE {
-                        return Ok(Err(Status::unavailable("nothing came any more")));
+                        return Ok(Err(Status::unavailable("the watch has gone silent")));
                     }
                 }
                 message = source_watch.responses.message() => match message {
@@ -356,7 +357,10 @@ impl Mirror {
             && let Some(there) = self.source.hash(self.target_revision).await?
             && let Some(difference) = self.compare_with(self.target_revision, there).await?
         {
-            return Err(format!("both differ at revision {}: {difference}", self.target_revision));
+            return Err(format!(
+                "the clusters differ at revision {}: {difference}",
+                self.target_revision
+            ));
         }
         Ok(is_level && self.options.is_once)
     }
@@ -386,7 +390,7 @@ impl Mirror {
     ) -> Result<Result<(), Status>, String> {
         if response.compact_revision > 0 {
             return Err(explain_compaction(&self.source.describe(&format!(
-                "it has compacted up to revision {}, the target stands at {}",
+                "it has compacted up to revision {}, but the target is only at revision {}",
                 response.compact_revision, self.target_revision
             ))));
         }
@@ -397,7 +401,9 @@ impl Mirror {
             self.source_revision.max(response.header.map_or(0, |header| header.revision));
         self.incomplete.extend(response.events);
         if self.incomplete.len() > EVENTS_MAX {
-            return Err(self.source.describe("a revision has more changes than can be held"));
+            return Err(self
+                .source
+                .describe("a revision has more changes than the mirror can buffer"));
         }
         // A revision is complete when the next one begins, or when the response is not followed by
         // another fragment.
@@ -436,16 +442,16 @@ impl Mirror {
         if source_revision != self.target_revision {
             let way = match end {
                 StopReason::Signal => "stopped",
-                StopReason::CaughtUp => "caught up, but the source went on",
+                StopReason::CaughtUp => "caught up, but the source has received more writes",
             };
             return Err(format!(
-                "{way}: the target is at revision {}, the source at {source_revision}; nobody may \
-                 move yet",
+                "{way}: the target is at revision {}, the source at {source_revision}; do not \
+                 move the clients yet",
                 self.target_revision
             ));
         }
         if let Some(difference) = self.compare(source_revision).await? {
-            return Err(format!("both differ at revision {source_revision}: {difference}"));
+            return Err(format!("the clusters differ at revision {source_revision}: {difference}"));
         }
         users::compare(&self.source, &self.target).await?;
         self.leases.check_ttls(&self.source).await?;
@@ -464,7 +470,8 @@ fn revision(event: &Event) -> i64 {
 /// Explains an error of the source that has compacted revisions that the target needs.
 fn explain_compaction(text: &str) -> String {
     format!(
-        "{text}. What the target lacks is gone: restore a newer snapshot of the source into it, and keep \
-         compaction away meanwhile (kube-apiserver: --etcd-compaction-interval=0)"
+        "{text}. The source no longer has the revisions that the target lacks: restore a newer \
+         snapshot of the source into the target, and suspend compaction meanwhile \
+         (kube-apiserver: --etcd-compaction-interval=0)"
     )
 }

@@ -155,7 +155,9 @@ impl MirroredLeases {
     /// Renews all leases, and fails if one has ended.
     pub(super) async fn renew_all(&self, target: &MirrorClient) -> Result<(), String> {
         let Some(id) = self.renew(self.ids(), target).await? else { return Ok(()) };
-        Err(target.describe(&format!("lease {id:x} has just ended there: start the mirror again")))
+        Err(target.describe(&format!(
+            "lease {id:x} has just expired in this cluster: start the mirror again"
+        )))
     }
 
     fn ids(&self) -> Vec<i64> {

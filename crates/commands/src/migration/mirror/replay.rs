@@ -36,7 +36,7 @@ pub(super) async fn apply(
             Ok(reply) if !reply.succeeded => {
                 return Err(changed(
                     target,
-                    &format!("a key of revision {revision} is newer there"),
+                    &format!("a key of revision {revision} has a newer version in this cluster"),
                 ));
             }
             Ok(reply) => {
@@ -47,7 +47,7 @@ pub(super) async fn apply(
         };
         if advice(&error).is_some() {
             return Err(target.describe(&format!(
-                "does not take revision {revision} ({} changes): {}",
+                "rejects revision {revision} ({} changes): {}",
                 events.len(),
                 reason(&error)
             )));
@@ -75,8 +75,9 @@ fn check_revision(target: &MirrorClient, found: i64, expected: i64) -> Result<()
 
 fn changed(target: &MirrorClient, evidence: &str) -> String {
     target.describe(&format!(
-        "{evidence}: a lease has ended there, or somebody else writes to the target. Unless clients \
-         have already moved, restore a snapshot of the source into it and begin again"
+        "{evidence}: a lease has expired in the target, or somebody else writes to the target. \
+         Unless clients have already moved, restore a snapshot of the source into it and begin \
+         again"
     ))
 }
 

@@ -14,8 +14,8 @@ use tonic::Code;
 
 use super::client::MirrorClient;
 
-const WAY_ON: &str = "Repeat the source's changes of users and roles on the target, or restore a new snapshot into it, \
-                      and run the mirror again";
+const WAY_ON: &str = "Repeat the source's changes of users and roles on the target, or restore a \
+    new snapshot into the target, and run the mirror again";
 
 /// Whether authentication is enabled, and the revision of users and roles. etcd 3.4 does not tell the second.
 async fn status(cluster: &MirrorClient) -> Result<(bool, Option<u64>), String> {
@@ -92,8 +92,9 @@ pub(super) async fn compare(source: &MirrorClient, target: &MirrorClient) -> Res
     {
         if here > there {
             return Err(format!(
-                "a password may differ: the target's auth revision {here} is ahead of the source's {there}, so nobody \
-                 may move yet. Restore a new snapshot into it, and run the mirror again"
+                "a password may differ: the target's auth revision {here} is ahead of the \
+                 source's {there}, so do not move the clients yet. Restore a new snapshot into \
+                 the target, and run the mirror again"
             ));
         }
         format!(
@@ -102,5 +103,5 @@ pub(super) async fn compare(source: &MirrorClient, target: &MirrorClient) -> Res
     } else {
         return Ok(());
     };
-    Err(format!("{difference}, so nobody may move yet. {WAY_ON}"))
+    Err(format!("{difference}, so do not move the clients yet. {WAY_ON}"))
 }

@@ -193,10 +193,11 @@ fn releases(own: &View, views: &[(&Member, View)], answers: &mut Answers) -> Res
     each.collect::<Vec<_>>().into_iter().try_for_each(|release| release.map(drop))?;
     let Versions { etcdserver, etcdcluster } = &own.versions;
     if !Release::of(etcdcluster).is_some_and(Release::is_peer) {
-        let fix = "Start all members, and wait until etcd has raised it to their release.";
+        let fix = "Start all members, and wait until etcd has raised the cluster version to their \
+             release.";
         answers.no("release", format!("the version of the cluster is {etcdcluster}"), fix);
     } else if let Err(error) = &own.is_downgrading {
-        let text = format!("this etcd does not tell whether a downgrade is under way: {error}");
+        let text = format!("this etcd does not report whether a downgrade is under way: {error}");
         answers.no("release", text, "Start all members, and wait until they have a leader.");
     } else if own.is_downgrading == Ok(true) {
         answers.no(
@@ -225,7 +226,7 @@ fn peer_release(who: &str, version: &str, answers: &mut Answers) -> Result<Relea
         None => format!("run a release of etcd from {oldest} to {newest}"),
     };
     let text = format!(
-        "{who} has version {}, which shares no cluster with Kelson",
+        "{who} has version {}, which cannot share a cluster with Kelson",
         shortened(version.as_bytes())
     );
     Err(answers.no("release", text, fix + "."))
@@ -239,14 +240,16 @@ pub(super) async fn health(
     answers: &mut Answers,
 ) -> Result<Metrics, Stop> {
     let (health, v2_keys, metrics) = client_pages(config, given).await.map_err(|error| {
-        let fix = "Give the same --listen-client-urls as etcd has. If it demands a client certificate and accepts \
-                   none of its own, put --cert and --key before etcd's flags.";
+        let fix = "Give the same --listen-client-urls as etcd has. If etcd requires a client \
+             certificate and accepts none of its own certificates, put --cert and --key before \
+             etcd's flags.";
         answers.no("health", format!("this etcd does not answer at {error}"), fix)
     })?;
     if health.is_ok() {
         answers.yes("health", "this etcd has a leader and a majority, and there is no alarm");
     } else {
-        let fix = "Start all members. If `etcdctl alarm list` shows an alarm, end its cause and disarm it.";
+        let fix = "Start all members. If `etcdctl alarm list` shows an alarm, fix its cause and \
+            disarm it.";
         answers.no("health", format!("this etcd is not healthy: {}", health.beginning()), fix);
     }
     // With users, the v2 API does not say whether it has keys.

@@ -43,11 +43,12 @@ pub(super) async fn check(
     }
     for index in absent(&addresses, callers) {
         let text = format!(
-            "{} has no connection to the peer port of this etcd. etcd does without, but Kelson would \
-             not serve here",
+            "{} has no connection to the peer port of this etcd. etcd works without that \
+             connection, but Kelson would not serve here",
             others[index].0.shown()
         );
-        let fix = "Let the firewall admit connections from each other member to the peer URL of this one.";
+        let fix = "Let the firewall admit connections from each other member to the peer URL of \
+            this member.";
         answers.no("members", text, fix);
     }
 }

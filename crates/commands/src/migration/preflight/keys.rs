@@ -54,8 +54,8 @@ pub(super) async fn check(
     let (revision, hashes) = match hashes {
         Ok(found) => found,
         Err(error) => {
-            let fix = "Wait until `etcdctl endpoint status --cluster` shows that all members keep up. If one \
-                       stays behind, its log says why.";
+            let fix = "Wait until `etcdctl endpoint status --cluster` shows that all members keep \
+                up. If a member keeps lagging, its log shows the cause.";
             answers.no(SUBJECT, error, fix);
             return;
         }
@@ -80,7 +80,7 @@ pub(super) async fn check(
         }
     } else if is_compacted && metrics.get("etcd_debugging_mvcc_keys_total") == Some(0) {
         let text =
-            "the hashes differ, but those of a compacted store without any key prove nothing";
+            "the hashes differ, but hashes of a compacted store without any key prove nothing";
         answers.no(SUBJECT, text, "Put one key.");
     } else if tally.right().is_none() {
         let sides: Vec<String> = tally.groups().map(named).collect();
@@ -89,10 +89,8 @@ pub(super) async fn check(
         answers.no(SUBJECT, text, UNDECIDED);
     } else {
         for id in tally.wrong() {
-            let text = format!(
-                "at revision {revision}, {} has other keys than the majority",
-                named(&[id])
-            );
+            let text =
+                format!("at revision {revision}, {} has diverged from the majority", named(&[id]));
             answers.no(SUBJECT, text, replacement(&format!("{id:x}")));
         }
     }

@@ -50,9 +50,10 @@ pub(super) fn files(config: &Config, answers: &mut Answers) -> Result<PathBuf, S
         |found: fs::Metadata| owner != 0 && found.uid() != owner && found.mode() & 0o022 == 0;
     if access(&location, Access::WRITE_OK).is_err() || location.metadata().is_ok_and(is_closed) {
         let location = location.display();
-        let fix =
-            format!("Run `chown {owner} {location}`, and this command as that user or as root.");
-        no(format!("Kelson has to write in {location}, and may not"), &fix);
+        let fix = format!(
+            "Run `chown {owner} {location}`, and run this command as that user or as root."
+        );
+        no(format!("Kelson needs write access to {location}, which is denied"), &fix);
     } else {
         answers.yes("files", format!("an etcd runs on {shown}"));
     }
@@ -134,7 +135,8 @@ pub(super) fn certificates(config: &Config, answers: &mut Answers) -> Result<Dia
         sides().try_for_each(|side| ServerTls::new(side, config).map(drop))?;
         Dialer::of_member(config, &peer)
     };
-    let fix = "Make the file readable for this user, or replace it with one in PEM form that Kelson takes.";
+    let fix = "Make the file readable for this user, or replace it with one in a PEM format that \
+        Kelson supports.";
     let dialer = load().map_err(|error| answers.no("certificates", error, fix))?;
     answers.yes(
         "certificates",

@@ -31,14 +31,18 @@ pub(super) fn check(config: &Config, pid: Option<i32>, metrics: &Metrics, answer
         need
     };
     let Some(need) = (0..READS).find_map(read) else {
-        let text = format!("cannot tell from {} how much memory the keys need", path.display());
+        let text =
+            format!("cannot determine from {} how much memory the keys need", path.display());
         answers.no(SUBJECT, text, "Run this command again while etcd writes less.");
         return;
     };
     let groups = pid.map_or_else(Groups::own, |pid| Groups::of(&pid.to_string()));
     let available = memory::available(&groups);
-    let whose =
-        if pid.is_some() { "etcd may use" } else { "this command may use (--pid asks etcd)" };
+    let whose = if pid.is_some() {
+        "etcd may use"
+    } else {
+        "this command may use (with --pid, etcd's limit is checked)"
+    };
     let limit_within = |available: u64| match config.memory_limit.0 {
         0 => memory::default_limit(available),
         flag => flag.min(available),

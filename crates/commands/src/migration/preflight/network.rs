@@ -63,15 +63,15 @@ pub(super) async fn check(
             Ok(_) => continue,
             Err(error) if is_reached => error.to_string(),
             Err(error) => {
-                answers.note(SUBJECT, format!("{name} is reached, but not at {url}: {error}"));
+                answers.note(SUBJECT, format!("{name} is reachable, but not at {url}: {error}"));
                 continue;
             }
         };
         let text = format!(
             "HTTP/2 does not pass to {name} at {url}, as behind a proxy for HTTP/1.1: {how}"
         );
-        let fix = "Unlike etcd, Kelson needs HTTP/2 between its members. Let the proxy pass TCP, or give the \
-                   members peer URLs without it (`etcdctl member update`).";
+        let fix = "Unlike etcd, Kelson needs HTTP/2 between its members. Let the proxy pass TCP, \
+            or give the members peer URLs that bypass the proxy (`etcdctl member update`).";
         answers.no(SUBJECT, text, fix);
         is_fine = false;
     }

@@ -43,7 +43,8 @@ pub(super) fn check(
         answers.note(
             "time",
             format!(
-                "{text}. With fewer than three voters, the cluster does not serve while one is away"
+                "{text}. With fewer than three voters, the cluster does not serve while one voter \
+                 is down"
             ),
         );
     } else {
@@ -56,7 +57,11 @@ fn disk(location: &Path, bytes: u64, has_window: bool, answers: &mut Answers) {
     let shown = location.display();
     let Some(DiskSpace { free_bytes, wanted_bytes, .. }) = DiskSpace::of(location) else {
         let fix = "Move the data directory to a local file system.";
-        answers.no("disk", format!("the file system of {shown} does not tell its free space"), fix);
+        answers.no(
+            "disk",
+            format!("the file system of {shown} does not report its free space"),
+            fix,
+        );
         return;
     };
     // Values may not compress at all. etcd's files stay.
@@ -84,13 +89,16 @@ fn disk(location: &Path, bytes: u64, has_window: bool, answers: &mut Answers) {
             None => answers.yes("rollback", text),
             Some(lack) => answers.note(
                 "rollback",
-                format!("{text}. Free {}, or this member may give its window up", human(lack)),
+                format!(
+                    "{text}. Free {}, or this member may give up its rollback window",
+                    human(lack)
+                ),
             ),
         }
     } else if free_bytes < needed + bytes {
         answers.note(
             "rollback",
-            "the export needs room for one more copy: delete member.etcd before it",
+            "the export needs room for one more copy: delete member.etcd before the export",
         );
     }
 }

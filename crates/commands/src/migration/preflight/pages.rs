@@ -30,8 +30,8 @@ impl Page {
         let text = text.map_err(|_| format!("no answer within {limit:?}"))?;
         let text = text.map_err(|error| error.to_string())?;
         let parts = text.split_once("\r\n\r\n").filter(|(head, _)| head.starts_with("HTTP/"));
-        let (head, body) =
-            parts.ok_or("it closes the connection, as for a certificate that it refuses")?;
+        let (head, body) = parts
+            .ok_or("it closes the connection, which can mean that it rejects the certificate")?;
         Ok(Self { head: head.to_ascii_lowercase(), body: body.to_owned() })
     }
 

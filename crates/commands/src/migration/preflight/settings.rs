@@ -38,7 +38,8 @@ pub(super) fn read(matches: &ArgMatches, answers: &mut Answers) -> Result<Config
     if words.first().is_some_and(is_binary) {
         words.remove(0);
     }
-    let fix = "Correct or remove this setting before the migration. `kelson --help` lists all that Kelson takes.";
+    let fix = "Correct or remove this setting before the migration. `kelson help flags` lists all \
+         settings that Kelson accepts.";
     let loaded = match kelson_config::load(&words, environment) {
         Ok(Invocation::Run(loaded)) => *loaded,
         Ok(Invocation::Help | Invocation::Version) => {
@@ -54,10 +55,11 @@ pub(super) fn read(matches: &ArgMatches, answers: &mut Answers) -> Result<Config
     if let Err(error) = TokenProvider::from_flag(&config.auth_token) {
         answers.no(SUBJECT, error, fix);
     } else if config.force_new_cluster {
-        let text = "with --force-new-cluster, each start leaves the other members behind";
+        let text =
+            "with --force-new-cluster, every restart removes all other members from the cluster";
         answers.no(SUBJECT, text, "Remove this flag.");
     } else {
-        answers.yes(SUBJECT, "Kelson takes all settings");
+        answers.yes(SUBJECT, "Kelson accepts all settings");
     }
     for notice in loaded.notices.iter().filter(|notice| notice.is_warning) {
         answers.note(SUBJECT, shown(notice));

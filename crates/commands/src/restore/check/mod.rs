@@ -179,7 +179,7 @@ fn by_itself(facts: &Facts<'_>, key: &ObjectKey<'_>, policy: Policy) -> Fate {
     let wait = |pod: &str| match facts.has_waited {
         false => Fate::Wait,
         true => {
-            refused(format!("{pod} is still terminating: repeat the command when that is gone"))
+            refused(format!("{pod} is still terminating: repeat the command when that pod is gone"))
         }
     };
     let is_job = key.resource.0 == "jobs" && saved.value.stage() == Stage::Active;
@@ -264,7 +264,9 @@ fn obstacle(facts: &Facts<'_>, key: &ObjectKey<'_>, fate: &Fate) -> Option<Fate>
     }
     match &selected.doubt {
         Some(Doubt::DeletedAgain) if !is_named => {
-            return Some(Fate::LeftOut("they came back earlier, and were deleted again since"));
+            return Some(Fate::LeftOut(
+                "they were restored earlier, and have been deleted again since",
+            ));
         }
         Some(doubt) => return Some(Fate::Refused(Refusal::Doubt(doubt.clone()))),
         None => {}
@@ -308,7 +310,7 @@ fn by_owners(facts: &Facts<'_>, key: &ObjectKey<'_>) -> Option<Fate> {
     } else if has(Standing::Waits) {
         Some(Fate::Wait)
     } else if is_routine || role == Role::Linked && !has(Standing::Blocked) {
-        Some(Fate::LeftOut("their owners do not come back"))
+        Some(Fate::LeftOut("their owners are not restored"))
     } else {
         Some(refused(format!("its owner {title} is deleted or was recreated: restore that first")))
     }
@@ -321,7 +323,7 @@ fn unreadable(facts: &Facts<'_>, key: &ObjectKey<'_>) -> Option<String> {
     if !saved.fits(key) {
         return Some(match saved.object() {
             Some(object) => format!(
-                "its value is of the kind {}, which does not fit its key",
+                "its value is of the kind {}, which does not match its key",
                 text(&object.kind)
             ),
             None => "its value is in an unknown format".to_owned(),
@@ -344,7 +346,7 @@ fn unreadable(facts: &Facts<'_>, key: &ObjectKey<'_>) -> Option<String> {
         && let Some(added) = now.stored_versions.iter().find(|it| !saved.versions.contains(it))
     {
         return Some(format!(
-            "objects may be stored in its version {}, which it lacked then",
+            "objects may be stored in its version {}, which the saved definition lacks",
             text(added)
         ));
     }
@@ -359,8 +361,9 @@ fn unreadable(facts: &Facts<'_>, key: &ObjectKey<'_>) -> Option<String> {
         (None, None) => "unencrypted".to_owned(),
     };
     Some(format!(
-        "it is stored {format}, and no object in the cluster shows that kube-apiserver still reads that. Let \
-         kube-apiserver store one object of this resource in the same way, and repeat the command"
+        "it is stored {format}, and no object in the cluster shows that kube-apiserver still \
+         reads that format. Let kube-apiserver store one object of this resource in the same \
+         way, and repeat the command"
     ))
 }
 

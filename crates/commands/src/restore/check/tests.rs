@@ -132,7 +132,7 @@ const TABLE: &[Row] = &[
     (SECRET, NAMED, OWNED, None, |it| owner(it, Gone), "its owner deployment shop/web"),
     (SECRET, NAMED, OLD, None, |it| it.containers.push(("namespace shop".into(), Gone)), "its namespace shop is deleted"),
 
-    (MISFIT, LINKED, OLD, None, |_| {}, "does not fit its key"),
+    (MISFIT, LINKED, OLD, None, |_| {}, "does not match its key"),
     (POD, LINKED, "?", None, |_| {}, "unknown format"),
     (WIDGET, LINKED, OLD, None, |it| it.defined_versions = Some(vec!["v1".into()]), "is stored in the version v1beta1"),
     (WIDGET, LINKED, OLD, None, |it| it.defined_versions = Some(vec!["v1".into(), "v1beta1".into()]), "Create"),

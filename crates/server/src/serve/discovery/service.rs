@@ -170,8 +170,9 @@ impl<'a> DiscoverySession<'a> {
         let password = if given.is_empty() { inline } else { given };
         let login = LoginRequest { name: user.to_owned(), password: password.to_owned() };
         let token: Result<MetadataValue<Ascii>, _> = self.log_in(login).await?.parse();
-        let unsuited =
-            |_| StepError::Final(DiscoveryError("discovery: the auth token is no text".to_owned()));
+        let unsuited = |_| {
+            StepError::Final(DiscoveryError("discovery: the auth token is not text".to_owned()))
+        };
         request.metadata_mut().insert("token", token.map_err(unsuited)?);
         Ok(request)
     }
@@ -322,7 +323,7 @@ fn registration(prefix: &str, kv: &KeyValue) -> Result<Registration, DiscoveryEr
 
 fn parse(text: &str) -> Result<InitialMembers, DiscoveryError> {
     kelson_config::parse_members(text).map_err(|error| {
-        DiscoveryError(format!("discovery: the registrations make no cluster: {error}"))
+        DiscoveryError(format!("discovery: the registrations do not form a valid cluster: {error}"))
     })
 }
 
