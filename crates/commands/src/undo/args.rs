@@ -68,7 +68,7 @@ pub(super) fn command() -> Command {
         .arg(end("until", "and up to here [default: the end of the source]").requires("since"))
         .group(ArgGroup::new("selection").args(["object", "since"]).multiple(true))
         .arg(time.help(
-            "the state at this time, or so long ago, such as 10m [default: before its deletion]",
+            "the state at this time, or this long ago, such as 10m [default: before its deletion]",
         ))
         .arg(
             revision

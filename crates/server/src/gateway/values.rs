@@ -369,6 +369,18 @@ fn literal_context(word: &[u8], read: usize) -> &'static str {
 mod tests {
     use super::*;
 
+    #[test]
+    fn the_plain_part_of_a_string_ends_at_each_special_byte() {
+        for at in 0..100 {
+            for special in [b'"', b'\\', 0, 0x1f] {
+                let mut bytes = Vec::from_iter(b" ~\x7f\xff".iter().copied().cycle().take(100));
+                assert_eq!(plain_len(&bytes[..at]), at);
+                bytes[at] = special;
+                assert_eq!(plain_len(&bytes), at);
+            }
+        }
+    }
+
     /// All values of a text that arrives in chunks of this size, and the error at its end, if any.
     fn cut(text: &[u8], size: usize) -> (Vec<String>, Option<String>) {
         let mut values = JsonSplitter::new(1 << 20);

@@ -95,6 +95,29 @@ fn only_what_needs_an_old_value_reads_the_disk() {
 }
 
 #[test]
+fn tiny_values_stay_in_memory_until_keys_need_the_room() {
+    let mut fixture = Fixture::with(|options| {
+        options.keys_bytes = 4 * LIMIT;
+        options.values_bytes = LIMIT / 10;
+        options.checkpoint_bytes = 1;
+        options.synchronous = true;
+    });
+    let value = "v".repeat(30);
+    for (numbers, reads_disk) in [(0..1500, false), (1500..2400, true)] {
+        let count = numbers.end;
+        fixture.entry(numbers.map(|number| put_op(&format!("{number:085}"), &value)).collect());
+        for _ in 0..2 {
+            let before = fixture.disk_reads();
+            let found = fixture.range(get("0", "1")).kvs;
+            assert!(found.len() == count && found.iter().all(|kv| kv.value == value));
+            assert_eq!(fixture.disk_reads() > before, reads_disk, "{count} keys");
+            assert!(fixture.reader.keys_memory() <= 4 * LIMIT);
+            fixture.reopen();
+        }
+    }
+}
+
+#[test]
 fn a_huge_deletion_bypasses_the_feed_and_loses_no_event() {
     let mut fixture = Fixture::with(|options| options.keys_bytes = 32 << 20);
     let key = |number: usize| format!("k{number:05}");

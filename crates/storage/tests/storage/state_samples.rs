@@ -61,6 +61,14 @@ fn values_that_were_compressed_with_a_dictionary_come_back() {
 }
 
 #[test]
+fn an_alarm_with_a_reserve_stays_and_refuses_no_write_when_applying() {
+    let dir = extract("reserve-alarm");
+    let mut fixture = Fixture::at(dir.path(), support::applied_in(dir.path()).index);
+    assert!(fixture.reader.has_alarm(kelson_storage::NOSPACE_WITH_RESERVE));
+    assert_eq!(fixture.ok(support::put_op("key", "value")), 2);
+}
+
+#[test]
 fn a_transfer_with_compressed_rows_is_received_with_that_hash() {
     let mut rest = Bytes::from(fs::read(sample("transfer-4.bin")).unwrap());
     let mut fixture = Fixture::new();

@@ -118,6 +118,27 @@ async fn a_full_store_keeps_kubernetes_alive_and_recovers_after_a_compaction() {
 }
 
 #[tokio::test]
+async fn a_store_whose_keys_fill_the_memory_takes_no_new_lease_and_recovers() {
+    let cluster = start::cluster(1, &["--memory-limit=64MiB", "--unsafe-no-fsync"]);
+    let channel = cluster.channel(0);
+    calls::put(&channel, request::put(NODE_LEASE, "created")).await;
+    let event = |number: u32| format!("/registry/events/{number:04}{}", "x".repeat(30_000));
+    for number in 0.. {
+        if !is_accepted(&channel, &event(number), "event").await {
+            break;
+        }
+    }
+    assert_contains(alarms(&cluster, 0), "alarm:NOSPACE");
+    assert!(is_accepted(&channel, NODE_LEASE, "renewed").await);
+    assert!(!is_accepted(&channel, "/registry/leases/default/new", "created").await);
+    kelson_at(&cluster.endpoint(0), "del --prefix /registry/events/").ok();
+    let revision = calls::put(&channel, request::put("compact_rev_key", "1")).await;
+    kelson_at(&cluster.endpoint(0), &format!("compaction {revision}")).ok();
+    eventually("the alarm ends", || alarms(&cluster, 0).is_empty());
+    assert!(is_accepted(&channel, &event(0), "event").await);
+}
+
+#[tokio::test]
 async fn the_alarm_of_a_dead_member_ends_when_there_is_room() {
     let mut cluster = start::cluster(3, &[CALM, QUOTA]);
     let leader = cluster.leader().await;
