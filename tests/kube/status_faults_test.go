@@ -104,8 +104,8 @@ func (w *ward) killWhileSelected() {
 		b.waitFor("No quorum: ward-0 cannot serve writes")
 		b.waitUntil("document.title.includes('No quorum') && String(getSelection()).includes('ward-0')")
 		if selector == "#cluster" {
-			b.waitFor("Start the members that do not run")
-			b.lacks("may be the one that is cut off")
+			b.waitFor("Start the members that are down")
+			b.lacks("is cut off from them")
 		} else {
 			b.waitFor("The tables are held at")
 		}

@@ -150,7 +150,7 @@ fn parse(bytes: &[u8]) -> Stored {
 /// Leaves a sentence about a restore or a recovery in the files of a stopped member.
 pub fn leave(data_dir: &Path, text: &str) {
     if let Err(error) = append(&path_in(data_dir), &[Event::now(RESTORE, text)]) {
-        eprintln!("warning: `kelson events` will not tell this: {error}");
+        eprintln!("warning: `kelson events` will not show this restore: {error}");
     }
 }
 

@@ -15,13 +15,14 @@ pub(crate) fn differences(report: &Report) -> Vec<Finding> {
         is_remark: false,
         title,
         evidence: evidence.to_owned(),
-        fix: format!("Migrate or roll back no member now. {fix}"),
+        fix: format!("Do not migrate or roll back a member now. {fix}"),
     };
     let wrong = named_in(|state| &state.wrong_keys);
     let each = wrong.iter().map(|Member { id, name, etcd_version, .. }| {
         let binary = if etcd_version.is_empty() { "" } else { "The etcd on " };
         let evidence =
-            "A majority of the voters agrees on another hash. Its clients may read wrong values.";
+            "The hash of its keys differs from that of a majority of the voters. Clients of this \
+             member may read wrong values.";
         finding(format!("{binary}{name} has wrong keys"), evidence, &replacement(id))
     });
     let mut found: Vec<Finding> = each.collect();

@@ -60,9 +60,10 @@ impl<H: Ord> Tally<H> {
 #[must_use]
 pub fn replacement(id: &str) -> String {
     format!(
-        "Stop member {id}, remove it with `etcdctl member remove {id}`, move its data directory aside, and \
-         add it again with an empty one; with Kelson, `kelson recover --rejoin` does the last two steps. Keep \
-         the old directory until you have compared the keys: a member that has caught up from a snapshot only repeats its leader."
+        "Stop member {id}, remove it with `etcdctl member remove {id}`, move its data directory \
+         aside, and add it again with an empty one; with Kelson, `kelson recover --rejoin` does \
+         the last two steps. Keep the old directory until you have compared the keys: the \
+         majority can be wrong if its members have received a snapshot from a damaged leader."
     )
 }
 

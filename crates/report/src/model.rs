@@ -376,7 +376,7 @@ impl Member {
     /// Leaves ids and figures, as in `/metrics`. Names and addresses need a login, as in MemberList, and
     /// events and errors may quote them. Of events, the kinds and the times stay.
     pub fn anonymize(&mut self) {
-        const HIDDEN: &str = "the reason is hidden, and the member's log has it";
+        const HIDDEN: &str = "see the member's log for the reason";
         self.name.clone_from(&self.id);
         self.client_urls.clear();
         self.peer_urls.clear();

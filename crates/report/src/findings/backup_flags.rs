@@ -11,7 +11,7 @@ impl Findings {
         if backups().next().is_none() && report.states().any(|(_, state)| state.expects_backups) {
             let title = "The cluster has stopped making backups".to_owned();
             let evidence =
-                "It has made backups before, but no member that answers has --backup-to."
+                "The cluster has made backups before, but no member that answers has --backup-to."
                     .to_owned();
             let fix = "Give all members --backup-to again; `kubeadm upgrade` drops settings that are not in its \
                        configuration. If no backups are wanted, run `kelson backup off`.";
@@ -20,8 +20,8 @@ impl Findings {
         if let keys @ 2.. = report.backup_keys() {
             let title = format!("{keys} keys can decrypt new backups");
             let evidence = "Backups are encrypted for the first key in --backup-key-file, and for each public key in it.".to_owned();
-            let fix =
-                "If one of them is a former key, remove its line from that file on all members.";
+            let fix = "If one of these keys is no longer in use, remove its line from that file \
+                       on all members.";
             self.add("backup-keys", false, title, evidence, fix);
         }
         // By flag and value, the members that have it.
@@ -42,14 +42,16 @@ impl Findings {
             };
             let title = "The members have different flags for backups".to_owned();
             let evidence = Vec::from_iter(flags.iter().map(describe)).join(" ");
-            let fix = "Give all members the same, and restart them one at a time.";
+            let fix =
+                "Give all members the same backup flags, and restart the members one at a time.";
             return self.add("backup-flags", false, title, evidence, fix);
         }
         let on_duty = backups().filter(|it| it.on_duty);
         for held in BTreeSet::from_iter(on_duty.filter_map(|it| it.held_retention.as_ref())) {
-            let title = "More backups stay than the flags ask for".to_owned();
-            let evidence = format!("The repository has noted a retention of {held}.");
-            let fix = "If the flags are meant, run `kelson backup now --lower-protection`.";
+            let title = "More backups are kept than the flags ask for".to_owned();
+            let evidence = format!("The repository records a longer retention: {held}.");
+            let fix = "If you want the shorter retention of the flags, run `kelson backup now \
+                       --lower-protection`.";
             self.add("backup-retention", false, title, evidence, fix);
         }
     }

@@ -34,15 +34,16 @@ impl Findings {
         for row in rows.filter(|row| row.seconds_ago < LIMITED_SECONDS) {
             let Limited { client, prefix, outcome, resource, calls, .. } = row;
             let evidence = format!(
-                "{name} has {outcome} {calls} of its calls on \"{prefix}\" for lack of {resource}, because it \
-                 uses more than its share."
+                "The client uses more than its share, so {name} has {outcome} {calls} of its \
+                 calls on \"{prefix}\" for lack of {resource}."
             );
             let fix = match resource.as_str() {
                 "memory" => {
                     "Restart that program if it leaks watches or requests. Otherwise raise --memory-limit."
                 }
                 _ => {
-                    "Let that program send fewer requests at a time. `kelson top load` shows its requests."
+                    "Make that program send fewer requests at a time. `kelson top load` shows its \
+                     requests."
                 }
             };
             let title = format!("Calls of {client} are {outcome}");
@@ -51,7 +52,8 @@ impl Findings {
     }
 
     pub(super) fn lists(&mut self, report: &Report, name: &str, load: &Load) {
-        let fix = "Let that program list once and then watch, or stop it. `kelson top load` shows its requests.";
+        let fix = "Change that program to list once and then watch, or stop it. `kelson top load` \
+                   shows its requests.";
         for lists in load
             .requests
             .iter()
@@ -66,7 +68,8 @@ impl Findings {
                 let got = size(lists.recent_bytes as f64);
                 let stored = size(stored as f64);
                 let evidence = format!(
-                    "In {} s, {name} has sent it {} lists with {got} of \"{}\", which holds {stored}.",
+                    "In {} s, {name} has sent this client {} lists of \"{}\", with {got} in \
+                     total. The prefix holds {stored}.",
                     lists.recent_seconds, lists.recent_calls, lists.prefix
                 );
                 self.add(
@@ -80,7 +83,8 @@ impl Findings {
         }
         for client in load.clients.iter().filter(|client| client.is_slowed) {
             let evidence = format!(
-                "It reads more than twice the store per minute. {name} slows it down for writes."
+                "The client reads more than twice the size of the store per minute. {name} \
+                 throttles its lists to protect the writes of other clients."
             );
             self.add("list-loop", false, format!("{} lists in a loop", client.name), evidence, fix);
         }
@@ -89,7 +93,8 @@ impl Findings {
     pub(super) fn streams(&mut self, name: &str, load: &Load) {
         for stall in load.stalls.iter().filter(|stall| stall.watchers > 0) {
             let evidence = format!(
-                "Its watch of \"{}\" at {name} has been blocked for {} s, is {} revisions behind and holds {}.",
+                "The client's watch of \"{}\" on {name} has been blocked for {} s, is {} \
+                 revisions behind and holds {} of memory.",
                 stall.key,
                 stall.seconds,
                 stall.revisions_behind,
@@ -113,8 +118,9 @@ impl Findings {
             let times = alike.map(|cut| cut.seconds_ago).collect::<BTreeSet<_>>().len();
             if times >= 3 {
                 let idle = cut.idle_seconds;
-                let evidence =
-                    format!("{times} connections to {name} have ended after {idle} s of silence.");
+                let evidence = format!(
+                    "{times} connections to {name} were closed after {idle} s without traffic."
+                );
                 let fix = format!(
                     "Raise the idle timeout of the proxy, or start the members with \
                      `--grpc-keepalive-interval={}s`.",
@@ -146,14 +152,19 @@ impl Findings {
                 .filter(|left| new >= all / 2.0 && (0.0..FILLS_WITHIN_SECONDS).contains(left));
             if writes >= FLOOD_PER_SECOND && (is_events || seconds_left.is_some()) {
                 let mut evidence = format!(
-                    "It gets {writes:.0} of {all:.0} writes per second, {new:.0} of them new keys."
+                    "This prefix receives {writes:.0} of all {all:.0} writes per second, and \
+                     {new:.0} of them create keys."
                 );
                 if let Some(left) = seconds_left {
-                    evidence +=
-                        &format!(" Uncompressed, they fill the quota in {}.", duration(left * 1e3));
+                    evidence += &format!(
+                        " Without compression, the new keys would fill the quota in {}.",
+                        duration(left * 1e3)
+                    );
                 }
                 let fix = match is_events {
-                    true => "Find their source with `kubectl get events --namespace NAME`.",
+                    true => {
+                        "Find the source of the Events with `kubectl get events --namespace NAME`."
+                    }
                     false => "Find the writer with `kelson top load`.",
                 };
                 self.add("write-flood", false, format!("Writes flood \"{prefix}\""), evidence, fix);

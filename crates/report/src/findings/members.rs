@@ -11,7 +11,7 @@ use crate::tables::duration;
 use crate::timeline;
 
 const CHECK_PEER_URLS: &str =
-    "Check firewall and certificates for the peer URLs in `kelson member list`.";
+    "Check the firewall and the certificates for the peer URLs in `kelson member list`.";
 
 const LAG_SECONDS: usize = 3;
 const CLOCK_MS: u64 = 1000;
@@ -35,25 +35,25 @@ const FAILOVERS: [(&str, Option<EventCause>, &str, &str); 5] = [
         "leader-lost",
         Some(EventCause::LeaderCrashed),
         "A leader has crashed and was replaced",
-        "Read the end of its log.",
+        "Read the end of the former leader's log.",
     ),
     (
         "hand-over",
         Some(EventCause::LeaderSlow),
         "A slow leader was replaced",
-        "Check its CPU and its network.",
+        "Check the CPU and the network of the former leader.",
     ),
     (
         "hand-over",
         Some(EventCause::LeadershipAvoided),
         "A member that avoids leadership had to lead",
-        "Check the other members.",
+        "Check why none of the other members was elected.",
     ),
     (
         "retry",
         None,
         "Writes were retried after a change of leader",
-        "Nothing is needed: each has applied once.",
+        "No action is needed: each write was applied only once.",
     ),
 ];
 
@@ -66,8 +66,10 @@ impl Findings {
         let served: Vec<_> = served.map(|member| &member.name[..]).collect();
         if !served.is_empty() {
             for (name, _) in report.states() {
-                let evidence =
-                    format!("It has no leader, but these have one: {}.", served.join(", "));
+                let evidence = format!(
+                    "This member has no leader, but these members have one: {}.",
+                    served.join(", ")
+                );
                 self.cut_off(name, evidence);
             }
             return;
@@ -80,13 +82,15 @@ impl Findings {
         let are_most =
             |is: fn(&Member) -> bool| 2 * voters().filter(|it| is(it)).count() > voters().count();
         let fix = if are_most(|member| member.state.is_some() || member.is_cut_off) {
-            "Most members run. Check their logs, and the network between their peer URLs."
+            "A majority of the voters is running. Check their logs, and the network between their \
+             peer URLs."
         } else if are_most(|member| !member.is_unreachable) {
-            "The other members may serve without this one. Run `kelson doctor` with the client URLs of all \
-             members as --endpoints."
+            "The other members may still have a quorum among themselves. To find out, run `kelson \
+             doctor` with the client URLs of all members as --endpoints."
         } else {
-            "Start the members that do not run. If their machines are gone for good, and not only out of \
-             reach from here, stop this one and run `kelson recover --data-dir DIR`."
+            "Start the members that are down. If their machines are permanently lost, and not \
+             merely unreachable from here, stop a remaining member and run `kelson recover \
+             --data-dir DIR` on its machine."
         };
         self.add("no-leader", true, "There is no leader".to_owned(), evidence, fix);
     }
@@ -98,8 +102,9 @@ impl Findings {
         }
         let title = "A proxy between the members passes no HTTP/2".to_owned();
         let evidence = Vec::from_iter(all.into_iter().map(|proxy| format!("{proxy}."))).join(" ");
-        let fix = "Unlike etcd, Kelson needs HTTP/2 between its members. Let the proxy pass TCP, or speak HTTP/2 \
-                   to its member. Migrate no other member until then.";
+        let fix = "Unlike etcd, Kelson needs HTTP/2 between its members. Configure the proxy to \
+                   forward TCP, or to use HTTP/2 to the member behind it. Do not migrate another \
+                   member until then.";
         self.add("http1-proxy", true, title, evidence, fix);
     }
 
@@ -117,16 +122,18 @@ impl Findings {
             *crashes.entry(name).or_default() += 1;
         }
         let mut evidence = format!(
-            "A leader has fallen silent {} times in 10 minutes, last {} ago.",
+            "The leader has failed {} times in 10 minutes, most recently {} ago.",
             elections.len(),
             duration((now - last.unix_ms) as f64)
         );
         let fix = if crashes.is_empty() {
-            "`kelson events` names them. Check their network, their disks and their CPU usage."
+            "`kelson events` names the leaders that failed. Check their network, their disks and \
+             their CPU usage."
         } else {
             let each: Vec<_> =
-                crashes.iter().map(|(name, times)| format!("{name} {times}")).collect();
-            evidence += &format!(" Restarts after a kill or crash: {}.", each.join(", "));
+                crashes.iter().map(|(name, times)| format!("{name} ({times})")).collect();
+            evidence +=
+                &format!(" Restarts after a kill or crash, by member: {}.", each.join(", "));
             "`kelson events` has the times. Read the logs of those members and of their machines."
         };
         self.add("elections", false, "The leader changes frequently".to_owned(), evidence, fix);
@@ -140,11 +147,12 @@ impl Findings {
         };
         if count("damage") > 0 || !state.damaged_states.is_empty() {
             let evidence =
-                "It has got its state back from its log or from another member.".to_owned();
+                "The member has repaired its state from its Raft log or from another member."
+                    .to_owned();
             let fix = &match &state.damaged_states[..] {
-                [] => "Its log names the file. Check its disk.".to_owned(),
+                [] => "The member's log names the damaged file. Check the disk.".to_owned(),
                 kept => format!(
-                    "Its log names the file. Check its disk, and then delete {}.",
+                    "The member's log names the damaged file. Check the disk, and then delete {}.",
                     kept.join(" and ")
                 ),
             };
@@ -168,14 +176,14 @@ impl Findings {
         // An upgrade and a change of flags need fewer.
         if count(START) > REPEATED {
             let evidence = format!("It has started {} times in 10 minutes.", count(START));
-            let fix = "If nobody works on it, look for failed liveness probes.";
+            let fix = "If these restarts were not intended, look for failed liveness probes.";
             self.add("starts", false, format!("{name} restarts repeatedly"), evidence, fix);
         }
         let times = count(CRASH);
         if times >= REPEATED {
             let evidence = format!("It was killed or has crashed {times} times in 10 minutes.");
-            let fix = "`kelson events` has the times. Read its log before each, and look for the OOM killer \
-                       in `dmesg` and for failed liveness probes.";
+            let fix = "`kelson events` has the times. Read the member's log before each restart, \
+                       and look for the OOM killer in `dmesg` and for failed liveness probes.";
             self.add("restarts", false, format!("{name} crashes repeatedly"), evidence, fix);
         }
     }
@@ -200,7 +208,8 @@ impl Findings {
         let mut refusals = member.state.iter().flat_map(|it| &it.refused_by);
         if let Some((other, reason)) = refusals.find(|(other, _)| is_heard(other)) {
             let evidence = format!("Member {other} says: {reason}.");
-            let fix = "Do what this says, once the other members have a leader.";
+            let fix = "Wait until the other members have a leader, and then follow the advice in \
+                       this message.";
             return self.add(
                 "refused",
                 true,
@@ -213,7 +222,9 @@ impl Findings {
             self.link(member, other);
         }
         if *lag_seconds >= LAG_SECONDS {
-            let evidence = format!("It lacks {lag_entries} entries of the last {lag_seconds} s.");
+            let evidence = format!(
+                "The member lacks {lag_entries} log entries from the last {lag_seconds} s."
+            );
             let fix = "Check its disk and its network. `kelson top` shows whether it catches up.";
             self.add("lagging-member", false, format!("{name} lags behind"), evidence, fix);
         }
@@ -238,7 +249,7 @@ impl Findings {
             Vec::from_iter(each).join(", ")
         };
         let evidence = format!(
-            "One side: {}. The other: {}. One of them was emptied, reverted or restored.",
+            "One side: {}. The other: {}. The data of one side was emptied, reverted or restored.",
             side(|member| Some(member.state.as_ref()?.revision)),
             side(Member::disputed_revision)
         );
@@ -275,7 +286,13 @@ impl Findings {
         let seen: Vec<_> = [misses(one, other), misses(other, one)].into_iter().flatten().collect();
         if !seen.is_empty() {
             let title = format!("The link between {} and {} fails", one.name, other.name);
-            self.add("lonely-member", false, title, seen.join(" ") + " Both run.", CHECK_PEER_URLS);
+            self.add(
+                "lonely-member",
+                false,
+                title,
+                seen.join(" ") + " Both members are running.",
+                CHECK_PEER_URLS,
+            );
         }
     }
 
@@ -287,8 +304,12 @@ impl Findings {
             return;
         }
         if error.contains(REPAIRING) {
-            let evidence = "Its own is damaged. It serves no clients meanwhile.".to_owned();
-            let fix = "It returns by itself, once another member is up and its disk has room for a second state. Its log says what it waits for.";
+            let evidence = "The member's state is damaged. The member serves no clients until it \
+                            has fetched the state of another member."
+                .to_owned();
+            let fix = "The repair finishes by itself. It needs another running member, and disk \
+                       space for a second copy of the state. The member's log says what the \
+                       repair is waiting for.";
             return self.add(
                 "repair",
                 true,
@@ -300,31 +321,38 @@ impl Findings {
         let mut others = String::new();
         for (other, state) in report.states().filter(|(other, _)| other != asked) {
             others += &match state.round_trips_ms.contains_key(id) {
-                true => format!(" It has answered {other} a moment ago."),
+                true => format!(" {other} reached it a moment ago."),
                 false => format!(" {other} cannot reach it either."),
             };
         }
         if member.is_cut_off {
             let leader = report.states().find(|(_, state)| state.is_leader);
             let leads = leader.map_or_else(String::new, |(leader, _)| format!(" {leader} leads."));
-            let evidence = format!("It answers clients, but not {asked}.{others}{leads}");
+            let evidence =
+                format!("The member answers clients, but does not answer {asked}.{others}{leads}");
             return self.cut_off(name, evidence);
         }
-        let start = "Start it. If it is already running or exits again, its log says why.";
+        let start = "Start each member that is down. If a member is already running or exits \
+                     again, read its log.";
         let fix = match (has_leader(report), member.is_unreachable) {
             (true, _) => {
                 format!(
-                    "{start} If it is gone for good, run `kelson member remove {id}`, and `kelson recover --rejoin` on the machine that replaces it."
+                    "{start} If the machine of {name} is permanently lost, run `kelson member \
+                     remove {id}`, and then `kelson recover --rejoin` on the machine that \
+                     replaces it."
                 )
             }
             (false, true) => start.to_owned(),
             (false, false) => {
-                format!("See whether it runs: {asked} may be the one that is cut off.")
+                format!(
+                    "Check whether the members that do not answer are running. If they are, \
+                     {asked} is cut off from them: check its network."
+                )
             }
         };
         let mut evidence = format!("{asked} cannot reach it: {error}.{others}");
         if !member.client_error.is_empty() {
-            evidence += &format!(" From here: {}.", member.client_error);
+            evidence += &format!(" This command cannot reach it either: {}.", member.client_error);
         }
         self.add("member-down", true, format!("{name} does not answer"), evidence, &fix);
     }
@@ -352,7 +380,7 @@ impl Findings {
                 2 => format!("The clocks of {} and {} differ", member.name, middle.name),
                 _ => format!("The clock of {} differs from the others", member.name),
             };
-            let evidence = format!("They are {} apart.", duration(apart as f64));
+            let evidence = format!("The difference is {}.", duration(apart as f64));
             self.add(
                 "clock",
                 false,

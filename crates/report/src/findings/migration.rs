@@ -30,14 +30,15 @@ impl Findings {
         let each =
             report.members.iter().map(|member| format!("{}: {}", member.name, binary(member)));
         let fix = if !has_same_keys {
-            "Migrate or roll back no member until all have the same keys.".to_owned()
+            "Do not migrate or roll back a member until all members have the same keys.".to_owned()
         } else if report.members.iter().any(Member::is_silent) {
-            "Migrate or roll back no member until all answer.".to_owned()
+            "Do not migrate or roll back a member until all members answer.".to_owned()
         } else if !next.awaits_etcd
             && report.states().all(|(_, state)| state.compared_revision == Some(0))
         {
-            "Wait before you migrate the next member: the members have not compared their keys yet. They do so within \
-             seconds or, with much data, minutes. After a compaction, they need one more write."
+            "Wait before you migrate the next member: the members have not compared their keys \
+             yet. The comparison takes seconds, or minutes for a large store. After a compaction, \
+             it cannot begin until the next write."
                 .to_owned()
         } else if next.etcd_version.is_empty() {
             format!(
@@ -62,7 +63,8 @@ impl Findings {
         for (name, state) in report.states().filter(|(_, state)| state.lacks_confirmation) {
             let title = format!("{name} serves no client: no majority has confirmed its revision");
             let evidence = format!(
-                "It has revision {}. The other members lag, are silent, or have other data.",
+                "The member is at revision {}. The other members lag behind, do not answer, or \
+                 have different data.",
                 state.revision
             );
             self.add(
@@ -80,9 +82,11 @@ impl Findings {
         {
             let title = "The restore has not raised the revision".to_owned();
             let evidence = format!(
-                "A member ran etcd or an earlier Kelson, so the cluster went on at revision {revision}."
+                "A member ran etcd or an older Kelson, so the cluster continued at revision {revision}."
             );
-            let fix = "Restart each client that has run since before the restore, such as kube-apiserver: it may have seen these revisions.";
+            let fix = "Restart each client that has been running since before the restore, such \
+                       as kube-apiserver. Such a client may have seen the same revisions with \
+                       different contents.";
             self.add("not-raised", false, title, evidence, fix);
         }
     }

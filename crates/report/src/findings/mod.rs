@@ -82,7 +82,7 @@ pub fn find(report: &Report) -> Vec<Finding> {
 }
 
 fn room(state: &State) -> String {
-    let mut text = format!(" Its database has {}", size(state.database_bytes as f64));
+    let mut text = format!(" The member's database has {}", size(state.database_bytes as f64));
     if state.quota_bytes > 0 {
         text += &format!(" of a quota of {}", size(state.quota_bytes as f64));
     }
@@ -90,8 +90,9 @@ fn room(state: &State) -> String {
         text += &format!(", and its disk has {} free", size(free as f64));
     }
     if let Some(percent) = state.keys_memory_percent {
-        text +=
-            &format!(". Its keys and leases take {percent}% of their room within --memory-limit");
+        text += &format!(
+            ". Keys and leases take {percent}% of the memory that --memory-limit allows for them"
+        );
     }
     text + "."
 }
@@ -113,8 +114,12 @@ impl Findings {
     fn cluster(&mut self, report: &Report) {
         let voters = report.members.iter().filter(|member| !member.is_learner).count();
         if voters > 0 && voters % 2 == 0 {
-            let evidence = format!("They survive no more failures than {} do.", voters - 1);
-            let fix = "Run `kelson member add NAME --peer-urls=URL` or `kelson member remove ID`.";
+            let evidence = format!(
+                "{voters} voters tolerate no more failures than a cluster of {}.",
+                voters - 1
+            );
+            let fix = "Make the number of voters odd, with `kelson member add NAME \
+                       --peer-urls=URL` or `kelson member remove ID`.";
             self.add(
                 "membership",
                 false,
@@ -136,8 +141,8 @@ impl Findings {
         }
         // A disarm ends all alarms, so it must wait for the fix of a CORRUPT alarm.
         let disarm = match report.alarms.iter().all(|(alarm, _)| alarm == "NOSPACE") {
-            true => "If there is room and the alarm stays, run `kelson alarm disarm`.",
-            false => "Do not disarm it before you have fixed the other alarm.",
+            true => "If the alarm remains although there is space, run `kelson alarm disarm`.",
+            false => "Do not disarm this alarm before you have fixed the cause of the other alarm.",
         };
         for (alarm, id) in &report.alarms {
             let fix = match alarm.as_str() {
@@ -166,10 +171,11 @@ impl Findings {
         if state.sync_ms >= SLOW_SYNC_MS && stops >= MANY_STOPS {
             let sync = duration(state.sync_ms);
             let evidence = format!(
-                "Its control group has stopped it {stops} times in 5 s, and a sync takes {sync}."
+                "The CPU limit of its cgroup has throttled the member {stops} times in 5 s, and a \
+                 sync takes {sync}."
             );
-            let fix =
-                "Raise or remove the CPU limit of its container, or `CPUQuota` of its service.";
+            let fix = "Raise or remove the CPU limit of the member's container, or `CPUQuota` of \
+                       its systemd service.";
             self.add(
                 "processor-limit",
                 false,
@@ -181,10 +187,10 @@ impl Findings {
             let effect = if state.waits_for_disk {
                 "refuses requests"
             } else {
-                "still serves, but the cluster tolerates one failure less"
+                "still serves clients, but the cluster tolerates one failure fewer"
             };
             let evidence = format!(
-                "It has finished no write for {}. The member {effect}.",
+                "The disk has completed no write for {}. The member {effect}.",
                 duration(state.disk_stall_ms)
             );
             let fix = "Check the volume and `dmesg`. The member recovers by itself once the disk responds.";
@@ -199,23 +205,23 @@ impl Findings {
             let sync = duration(state.sync_ms);
             let evidence = match state.history.iter().position(|second| second.sync_ms.is_some()) {
                 Some(idle @ IDLE_SECONDS..) => {
-                    format!("A sync took {sync} when it last wrote, {idle} s ago")
+                    format!("A sync took {sync} at the member's last write, {idle} s ago")
                 }
                 _ => format!("A sync takes {sync}"),
             } + "; a good disk needs under 10 ms.";
-            let fix =
-                "Find what else uses it with `pidstat -d 1`, or move the member to a faster disk.";
+            let fix = "Find other users of the disk with `pidstat -d 1`, or move the member to a \
+                       faster disk.";
             self.add("slow-disk", false, format!("The disk of {name} is slow"), evidence, fix);
         }
         if state.is_disk_full {
             let evidence = format!("{} are free.", size(state.disk_free_bytes.unwrap_or(0) as f64));
-            let fix = "Delete other files there, enlarge it, or delete keys and run `kelson compaction REVISION`. \
-                       The member recovers by itself.";
+            let fix = "Delete other files on that disk, enlarge the disk, or delete keys and run \
+                       `kelson compaction REVISION`. The member recovers by itself.";
             self.add("full-disk", true, format!("The disk of {name} is full"), evidence, fix);
         }
         if state.quota_bytes > 0 && state.database_bytes >= state.quota_bytes / 5 * 4 {
             let evidence = format!(
-                "It has {} of {}, which is {:.0} %.{}{}",
+                "The database has {} of a quota of {}, which is {:.0} %.{}{}",
                 size(state.database_bytes as f64),
                 size(state.quota_bytes as f64),
                 100.0 * state.database_bytes as f64 / state.quota_bytes as f64,
@@ -223,8 +229,9 @@ impl Findings {
                 clients::largest_writer(report)
             );
             let fix = format!(
-                "Run `kelson compaction {}`, or raise --quota-backend-bytes. If you delete keys that \
-                 `kelson top fill` shows, run `kelson doctor` again for a revision after the deletion.",
+                "Run `kelson compaction {}`, or raise --quota-backend-bytes. `kelson top fill` \
+                 shows which keys take the space. If you delete keys, run `kelson doctor` again, \
+                 because the compaction needs a revision after the deletion.",
                 state.revision
             );
             let is_reached = state.is_quota_full || state.database_bytes >= state.quota_bytes;
@@ -238,13 +245,14 @@ impl Findings {
             );
         }
         if state.audit_lost_lines > 0 {
-            let evidence = format!("{} lines were lost since the start.", state.audit_lost_lines);
+            let evidence =
+                format!("{} lines were lost since the member started.", state.audit_lost_lines);
             self.add(
                 "audit",
                 false,
                 format!("The audit log of {name} has gaps"),
                 evidence,
-                "Give --audit-log a disk with more room or speed.",
+                "Move the file of --audit-log to a larger or faster disk.",
             );
         }
     }
@@ -252,7 +260,8 @@ impl Findings {
     fn deadlines(&mut self, name: &str, state: &State) {
         for flag in &state.unreadable_certificates {
             let title = format!("{name} cannot read a certificate from {flag}");
-            let evidence = "Its end is unknown, and the next start may fail.".to_owned();
+            let evidence =
+                "The expiry date is unknown, and the member's next start may fail.".to_owned();
             self.add("certificate", true, title, evidence, "Check the file and its permissions.");
         }
         for certificate in state.certificates.iter().filter(|file| file.seconds_left < 14 * DAY) {
@@ -262,14 +271,15 @@ impl Findings {
             let evidence = if left > 0 {
                 format!("It has {time} left.")
             } else {
-                format!("It ended {time} ago.")
+                format!("It expired {time} ago.")
             };
+            let expiry = if left > 0 { "expires soon" } else { "has expired" };
             let fix = "Replace the file; the member needs no restart. With kubeadm, run \
                        `kubeadm certs renew all`.";
             self.add(
                 "certificate",
                 left < 7 * DAY,
-                format!("The certificate in {flag} of {name} runs out"),
+                format!("The certificate in {flag} of {name} {expiry}"),
                 evidence,
                 fix,
             );
@@ -277,11 +287,13 @@ impl Findings {
         let Some(backups) = &state.backups else { return };
         if let Some(seconds) = backups.failing_seconds {
             let effect = match backups.on_duty || !state.has_leader {
-                true => "Changes since then may be unsaved.",
-                false => "Another member makes them now.",
+                true => "Changes made since then may be missing from the repository.",
+                false => "Another member makes the backups now.",
             };
-            let evidence =
-                format!("It has failed for {}. {effect}", duration(seconds as f64 * 1e3));
+            let evidence = format!(
+                "Writing to the repository has been failing for {}. {effect}",
+                duration(seconds as f64 * 1e3)
+            );
             let fix = format!("The log of {name} says why.");
             self.add(
                 "backup-failure",
@@ -293,8 +305,9 @@ impl Findings {
         }
         if let Some(reason) = &backups.unshared {
             let title = format!("{name} does not share the backup repository");
-            let evidence =
-                format!("{reason}. A restore from one of them may lack any amount of data.");
+            let evidence = format!(
+                "{reason}. A restore from only one of the repositories may lack any amount of data."
+            );
             let fix = "Give all members the same --backup-to: a bucket, or a volume that all of them mount.";
             self.add("backup-repository", false, title, evidence, fix);
         }
@@ -302,10 +315,11 @@ impl Findings {
             return;
         }
         if backups.gaps > 0 {
-            let evidence = format!("Gaps in the changes between the backups: {}.", backups.gaps);
+            let evidence = format!("Number of gaps in the change log: {}.", backups.gaps);
             let fix = format!(
-                "`kelson backup list --from REPOSITORY` shows what can be restored, and the log of {name} has the \
-                 trouble of that time. A gap goes with the backup before it."
+                "`kelson backup list --from REPOSITORY` shows what can be restored, and the log \
+                 of {name} shows what failed at that time. A gap disappears when the full backup \
+                 before the gap expires."
             );
             self.add(
                 "backup-gap",
@@ -317,10 +331,10 @@ impl Findings {
         }
         let evidence = match backups.age_seconds {
             Some(age) if age > 3 * backups.interval_seconds => {
-                format!("The newest verified one is {} old.", duration(age as f64 * 1e3))
+                format!("The newest verified backup is {} old.", duration(age as f64 * 1e3))
             }
             None if backups.failures > 0 => {
-                format!("None is verified, and {} have failed.", backups.failures)
+                format!("No backup is verified, and {} attempts have failed.", backups.failures)
             }
             _ => return,
         };

@@ -75,7 +75,7 @@ fn emit_member_changes(migration: &Migration, old: &View, new: &View, row: &Memb
         emit("member-promoted", Some(id), "promote member", &format!("{} is promoted", name()));
     }
     if before.peer_ur_ls != row.peer_ur_ls {
-        let detail = format!("{} has moved to {}", name(), urls());
+        let detail = format!("{} now has the peer URLs {}", name(), urls());
         emit("member-moved", Some(id), "updated member", &detail);
     }
     // A member that has never started is counted as an etcd member, because it may start as one.

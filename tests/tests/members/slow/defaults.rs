@@ -75,7 +75,7 @@ fn protection_holds_until_it_is_lowered() {
         ["put key x", "backup now"].iter().for_each(|line| drop(ctl(&server, line)));
     }
     assert_eq!(ending_with(repo, ".zst.age"), 3);
-    assert_contains(ctl(&server, "doctor"), "More backups stay than the flags ask for");
+    assert_contains(ctl(&server, "doctor"), "More backups are kept than the flags ask for");
 
     server.flags = weak;
     server.restart();
