@@ -50,6 +50,9 @@ pub struct Member {
     pub id: String,
     pub name: String,
     pub is_learner: bool,
+    /// The member was added, but has not published its name yet. Versions up to 0.4.0 do not report this.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unstarted: bool,
     pub client_urls: Vec<String>,
     pub peer_urls: Vec<String>,
     /// It has no state in this report, but has answered the reader.

@@ -104,8 +104,9 @@ fn member(member: &Member) -> Vec<Cell> {
         Some(_) if member.is_learner => "learner",
         Some(_) => "follower",
     };
-    let lag =
-        if member.is_lag_unknown { text("unknown") } else { number(member.lag_entries as f64) };
+    // In an idle cluster, a member that is down would otherwise have a lag of 0.
+    let is_lag_unknown = member.is_lag_unknown || member.is_silent();
+    let lag = if is_lag_unknown { text("unknown") } else { number(member.lag_entries as f64) };
     let mut row = vec![text(&member.name), text(role), lag];
     if let Some(state) = &member.state {
         row.extend([

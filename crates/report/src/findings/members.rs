@@ -332,6 +332,9 @@ impl Findings {
                 format!("The member answers clients, but does not answer {asked}.{others}{leads}");
             return self.cut_off(name, evidence);
         }
+        if member.is_unstarted {
+            return self.unstarted(member, has_leader(report));
+        }
         let start = "Start each member that is down. If a member is already running or exits \
                      again, read its log.";
         let fix = match (has_leader(report), member.is_unreachable) {
@@ -355,6 +358,20 @@ impl Findings {
             evidence += &format!(" This command cannot reach it either: {}.", member.client_error);
         }
         self.add("member-down", true, format!("{name} does not answer"), evidence, &fix);
+    }
+
+    /// A member that was added and does not answer yet. Only a voter counts for the quorum.
+    fn unstarted(&mut self, member: &Member, has_leader: bool) {
+        let Member { id, is_learner, error, .. } = member;
+        let kind = if *is_learner { "Learner" } else { "Voter" };
+        let title = format!("{kind} {id} has not started yet");
+        let evidence = format!("The member was added, but does not answer: {error}.");
+        let start = "Start the new member. If it is already running or exits again, read its log.";
+        let fix = match has_leader {
+            true => format!("{start} If it was added by mistake, run `kelson member remove {id}`."),
+            false => start.to_owned(),
+        };
+        self.add("member-down", !is_learner, title, evidence, &fix);
     }
 
     fn cut_off(&mut self, name: &str, evidence: String) {

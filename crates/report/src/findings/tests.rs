@@ -88,6 +88,19 @@ fn a_member_that_only_calls_has_its_direction_named() {
 }
 
 #[test]
+fn a_member_that_has_not_started_is_urgent_only_as_a_voter() {
+    let found = |is_learner| {
+        let id = "d".to_owned();
+        let added = Member { id, is_learner, is_unstarted: true, ..Member::default() };
+        let Finding { title, is_urgent, .. } =
+            findings(|report, _| report.members.push(added)).remove(0);
+        (title, is_urgent)
+    };
+    assert_eq!(found(true), ("Learner d has not started yet".to_owned(), false));
+    assert_eq!(found(false), ("Voter d has not started yet".to_owned(), true));
+}
+
+#[test]
 fn each_problem_is_found_by_itself() {
     assert_eq!(codes(|_, _| {}), "");
     assert_eq!(codes(|report, _| report.members.truncate(2)), "membership");

@@ -123,8 +123,7 @@ impl Reporter {
     fn release(&self) -> Option<String> {
         let keep = || {
             let kept = kelson_migration::keep_migrated_release(self.config.data_dir.as_ref());
-            let warn =
-                |error: &_| tracing::warn!(%error, "give a rollback to etcd its --etcd-version");
+            let warn = |error: &_| tracing::warn!(%error, "cannot record the etcd release; a rollback will need --etcd-version");
             kept.inspect_err(warn).ok().flatten()
         };
         self.release.get_or_init(keep).clone()
@@ -210,8 +209,8 @@ impl Reporter {
         };
         if !may_see {
             return Err(Status::permission_denied(match prefix {
-                Some(_) => "You may not read all keys with this prefix.",
-                None => "Leases are shown to those who may see all keys.",
+                Some(_) => "Listing this prefix needs permission to read all of its keys.",
+                None => "Leases are shown only to viewers who may see all keys.",
             }));
         }
         // Build one page at a time, however many viewers request one.
@@ -287,6 +286,7 @@ impl Reporter {
             id,
             name,
             is_learner: row.is_learner,
+            is_unstarted: row.name.is_empty(),
             client_urls,
             peer_urls,
             ..Member::default()
