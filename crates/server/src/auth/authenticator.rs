@@ -187,8 +187,8 @@ fn now_unix() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-/// The random part of a simple token.
-fn random_word() -> Result<String, Error> {
+/// Returns random letters for a token.
+pub(crate) fn random_word() -> Result<String, Error> {
     let mut word = String::with_capacity(SIMPLE_LEN);
     let mut bytes = [0; 2 * SIMPLE_LEN];
     while word.len() < SIMPLE_LEN {

@@ -2,6 +2,8 @@
 //! certificate, by a login, or by connecting to a client URL. Anybody else who reaches the metrics
 //! listener sees only ids and numbers, as with etcd.
 
+mod logins;
+
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
@@ -10,12 +12,14 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::{Method, Request, StatusCode, Uri};
+use http_body_util::BodyExt;
 use kelson_config::Config;
 use kelson_report::text::{shortened, shown, timestamp};
 use kelson_report::{tables, timeline};
-use serde_json::json;
+use serde_json::{Value, json};
 use tonic::body::Body;
 
+use self::logins::Logins;
 use super::browse::Page;
 use super::{Reporter, Viewer, needs_certificate};
 use crate::auth::authenticator::Credentials;
@@ -40,6 +44,7 @@ pub(crate) struct StatusPage {
     pub(crate) reporter: OnceLock<Arc<Reporter>>,
     /// The JSON gateway, to which logins are forwarded to check the password.
     gateway: Gateway,
+    logins: Logins,
     is_on: bool,
     is_on_client_urls: bool,
     is_public: bool,
@@ -55,6 +60,7 @@ impl StatusPage {
         Self {
             reporter: OnceLock::new(),
             gateway,
+            logins: Logins::default(),
             is_on: config.status_page,
             is_on_client_urls: config.status_on_client_urls,
             is_public: config.status_public,
@@ -97,19 +103,25 @@ impl StatusPage {
             self.reporter.get().is_none_or(|reporter| reporter.app.reader.is_auth_enabled());
         let is_at_gateway = matches!(listener, ListenerKind::Client { .. }) && self.serves_gateway;
         let is_client = self.has_certificate(request) || is_at_gateway && !self.needs_certificate;
-        let is_public = self.is_public && matches!(listener, ListenerKind::Metrics);
-        is_public || self.gateway.is_ready() && !has_users && is_client
+        self.is_public_on(listener) || self.gateway.is_ready() && !has_users && is_client
+    }
+
+    fn is_public_on(&self, listener: ListenerKind) -> bool {
+        self.is_public && listener == ListenerKind::Metrics
     }
 
     pub(crate) async fn answer(
         &self,
         listener: ListenerKind,
-        mut request: Request<Body>,
+        request: Request<Body>,
     ) -> HttpResponse {
         let mut response = match request.uri().path() {
             "/status/login" if request.method() == Method::POST && self.may_log_in(&request) => {
-                *request.uri_mut() = Uri::from_static("/v3/auth/authenticate");
-                self.gateway.call(request).await
+                self.log_in(request).await
+            }
+            "/status/logout" if request.method() == Method::POST => {
+                self.logins.end(&credentials(&request).token.unwrap_or_default());
+                with_type("application/json", "{}")
             }
             _ if request.method() != Method::GET => method_not_allowed(),
             "/" | "/status" => redirect("status/"),
@@ -118,6 +130,7 @@ impl StatusPage {
             "/status/page.js" => {
                 with_type("text/javascript; charset=utf-8", include_str!("page.js"))
             }
+            "/status/dom.js" => with_type("text/javascript; charset=utf-8", include_str!("dom.js")),
             "/status/report.json" | "/status/page.json" => {
                 self.report(listener, &request.map(drop)).await
             }
@@ -131,6 +144,21 @@ impl StatusPage {
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         response
+    }
+
+    /// Checks a password, and responds with a page token or with the error of the gateway.
+    async fn log_in(&self, mut request: Request<Body>) -> HttpResponse {
+        *request.uri_mut() = Uri::from_static("/v3/auth/authenticate");
+        let response = self.gateway.call(request).await;
+        if response.status() != StatusCode::OK {
+            return response;
+        }
+        let body = response.into_body().collect().await.map(|body| body.to_bytes());
+        let reply: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
+        match reply["token"].as_str().map(|token| self.logins.begin(token.to_owned())) {
+            Some(Ok(token)) => with_type("application/json", json!({ "token": token }).to_string()),
+            _ => error(StatusCode::INTERNAL_SERVER_ERROR, "the member could not create a token"),
+        }
     }
 
     /// Determines the viewer of a request. Also returns the name of the logged-in user, or an empty
@@ -150,11 +178,16 @@ impl StatusPage {
         if !self.may_log_in(request) || !reporter.app.reader.is_auth_enabled() {
             return (Viewer::Unauthenticated, String::new());
         }
-        let name = request.extensions().get::<ClientCommonName>().map(|name| &*name.0);
-        let credentials =
-            Credentials::read(|name| request.headers().get(name).map(HeaderValue::as_bytes), name);
+        let mut credentials = credentials(request);
+        // Scripts may send an auth token instead of a page token.
+        credentials.token =
+            credentials.token.map(|token| self.logins.auth_token(&token).unwrap_or(token));
         let caller = Caller::new(Arc::new(reporter.app.clone()), credentials, Arc::default());
-        let Ok(user) = caller.auth_info().await else {
+        // A signed token ends with any change of users or roles, such as a new password. The check
+        // for the role root ignores the auth revision, as in etcd, so the revision is compared here.
+        let revision = reporter.app.reader.auth_revision();
+        let Some(user) = caller.auth_info().await.ok().filter(|it| it.auth_revision >= revision)
+        else {
             return (Viewer::Unauthenticated, String::new());
         };
         let name = shortened(user.user.as_bytes());
@@ -177,7 +210,13 @@ impl StatusPage {
                 let is_ready = self.gateway.is_ready();
                 let has_login =
                     is_ready && self.may_log_in(request) && reporter.app.reader.is_auth_enabled();
-                let reader = json!({"user": user, "hasLogin": has_login, "isAnonymous": is_anonymous, "isReady": is_ready});
+                let reader = json!({
+                    "user": user,
+                    "hasLogin": has_login,
+                    "isAnonymous": is_anonymous,
+                    "isPublic": self.is_public_on(listener),
+                    "isReady": is_ready,
+                });
                 let events = timeline(&report.members);
                 serde_json::to_vec(&(&report, tables::of_report(&report), reader, events))
             }
@@ -220,6 +259,11 @@ impl StatusPage {
         };
         with_type("application/json", json.to_string())
     }
+}
+
+fn credentials<B>(request: &Request<B>) -> Credentials {
+    let name = request.extensions().get::<ClientCommonName>().map(|name| &*name.0);
+    Credentials::read(|name| request.headers().get(name).map(HeaderValue::as_bytes), name)
 }
 
 fn is_local<B>(request: &Request<B>) -> bool {

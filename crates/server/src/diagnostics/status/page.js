@@ -1,11 +1,15 @@
-// Draws the report of the member. Texts enter the page only as text nodes, because keys are other people's
-// input. What the reader has chosen stands behind the # of the address, so that a link shows the same.
+// Shows the report of the member. The reader's choices are stored behind the # of the address, so that a link
+// opens the same view.
+
+import { element, update } from "./dom.js";
 
 const REFRESH_MS = 2000;
 // A report waits 2 s for a silent member, perhaps behind another one.
 const REPORT_TIMEOUT_MS = 6000;
 const LIST_TIMEOUT_MS = 30_000;
-// After so long without a sync, its time is no longer the present one.
+// The error of a login that failed because of an outage is shown at least this long.
+const LOGIN_ERROR_MS = 5000;
+// After this long without a sync, the page shows the age of the last measurement.
 const IDLE_SECONDS = 5;
 const FIRST_ROWS = 12;
 // The overview has the events of this time.
@@ -13,6 +17,10 @@ const OVERVIEW_MS = 3_600_000;
 // An older figure would pass for the present one in a legend.
 const RECENT_SAMPLES = 10;
 const BROWSED = ["keys", "leases"];
+// The tabs whose name in the address differs from the name of their view in the report.
+const VIEW_OF_TAB = new Map([["storage", "fill"], ["requests", "load"]]);
+// This table leads its tab, because the other tables count the bytes of responses only.
+const WRITERS = "Largest writers of the last five minutes";
 const CHARTS = [
   ["Writes per second", "writes", ""],
   ["Reads per second", "reads", ""],
@@ -28,7 +36,9 @@ const timeOf = ({ time }) => `${time.slice(11, 19)} UTC`;
 const find = (selector) => document.querySelector(selector);
 const choices = () => Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
 const address = (changes) => "#" + new URLSearchParams({ ...choices(), ...changes });
-// The last answer of the member, which the health always follows, and the one that the rest of the page shows.
+const viewOf = (tab) => VIEW_OF_TAB.get(tab) ?? tab;
+// The health and the findings always show the latest response of the member. The tables and charts show `shown`,
+// which is older while the page is paused or their text is selected.
 let latest;
 let shown;
 // Why the last refresh has failed.
@@ -37,17 +47,11 @@ let isPaused = false;
 // The page of keys or leases that the member has sent, and its address.
 let browsed = {};
 let pointer;
-
-function element(tag, attributes, ...children) {
-  const isDrawing = ["svg", "path", "line"].includes(tag);
-  const made = isDrawing ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
-  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
-  made.append(...children);
-  return made;
-}
+// When the last login attempt failed because of an outage, or undefined.
+let loginFailedAt;
 
 function card(tone, title, ...children) {
-  return element("section", { class: `card ${tone}` }, element("h2", {}, title), ...children);
+  return element("section", { class: `card ${tone}`, "data-key": title }, element("h2", {}, title), ...children);
 }
 
 // Writing the same text again would drop a selection, and make a screen reader repeat it.
@@ -61,8 +65,9 @@ function findingCard(findings) {
   const steps = fix.split("`").map((part, at) => (at % 2 ? element("code", {}, part) : part));
   const [tone, heading] = is_urgent ? ["urgent", "Urgent: "] : is_remark ? ["remark", "Remark: "] : ["warning", ""];
   const lines = findings.map(({ title, evidence }) =>
-    element("div", { class: "finding" }, element("h2", {}, heading + title), element("p", {}, evidence)));
-  return element("section", { class: `card ${tone}`, "data-code": code }, ...lines, element("p", { class: "dim" }, ...steps));
+    element("div", { class: "finding", "data-key": title }, element("h2", {}, heading + title), element("p", {}, evidence)));
+  return element("section", { class: `card ${tone}`, "data-code": code, "data-key": code },
+    ...lines, element("p", { class: "dim" }, ...steps));
 }
 
 // What explains an alarm comes before it.
@@ -79,20 +84,43 @@ function findingCards(findings) {
   return [...groups.values()].map(findingCard);
 }
 
-// The report keeps the names on the left, because scripts parse them.
+// Clearer names for titles, columns and values. The report keeps the names on the left, because scripts parse them.
 const HEADINGS = {
-  Unpacked: "Uncompressed", Calls: "Count", "Refused calls": "Refused requests", Network: "Replication",
+  "Age of backup": "Age of newest backup",
+  "By kind": "By Kubernetes resource or top-level prefix",
+  Calls: "Count",
+  Clock: "Clock offset",
+  "Disk of": "Waited for disk of",
+  For: "Blocked for",
+  Holds: "Memory held",
+  Lag: "Entries behind",
+  Lists: "List requests",
+  Mean: "Mean latency",
+  Network: "Replication",
+  "Now/s": "Recent rate/s",
+  "Refused calls": "Refused requests",
+  "Runs for": "Uptime",
+  Sent: "Response bytes",
+  Sync: "Fsync time",
+  Unpacked: "Uncompressed",
   "With history": "With old revisions",
+};
+const VALUES = {
+  "Age of backup": { "no --backup-to": "backups are not configured" },
+  Lists: { "full speed": "not throttled", slowed: "throttled" },
 };
 
 const badge = (role) => element("span", { class: "badge", "data-role": role }, role);
 const isSilent = ({ state, etcd_version }) => !state && !etcd_version;
+const roleOf = (member, row) => (member.is_unstarted && isSilent(member) ? "not started" : row[1][0]);
+const rolesIn = ([report, [members]]) => report.members.map((member, at) => roleOf(member, members.rows[at]));
 const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 
 // A member that does not answer gets all cells, and those that show a fault are marked.
 function membersTable(members, report) {
   const rows = members.rows.map((row, at) => {
-    const { state } = report.members[at];
+    const member = report.members[at];
+    const { state } = member;
     const isFault = {
       "Disk free": state?.is_disk_full,
       Sync: state?.disk_stall_ms >= 1000,
@@ -100,14 +128,15 @@ function membersTable(members, report) {
     };
     const idle = state?.history.findIndex(({ sync_ms }) => sync_ms != null);
     const notes = {
-      Sync: idle >= IDLE_SECONDS ? `, ${idle} s ago` : "",
+      Sync: idle >= IDLE_SECONDS ? ` (${idle} s ago)` : "",
       Database: state?.quota_bytes > 0 ? ` (${Math.round((100 * state.database_bytes) / state.quota_bytes)} %)` : "",
     };
     const cells = members.columns.map((name, column) => {
-      const [text, number] = name === "Sync" && idle < 0 ? ["idle", 0] : row[column] ?? [];
+      if (name === "Role") return [roleOf(member, row)];
+      const [text, number] = name === "Sync" && idle < 0 ? ["no recent writes", 0] : row[column] ?? [];
       return [(text || "unknown") + (notes[name] ?? ""), number, undefined, isFault[name] ? "fault" : ""];
     });
-    return Object.assign(cells, { kind: isSilent(report.members[at]) ? "silent" : "" });
+    return Object.assign(cells, { kind: isSilent(member) && !(member.is_unstarted && member.is_learner) ? "silent" : "" });
   });
   return { ...members, rows };
 }
@@ -119,13 +148,13 @@ function health(report, roles) {
   const answering = voters.filter((member) => !isSilent(member)).length;
   const reach = `${served_by} reaches ${answering} of ${counted(voters.length, "voter")}`;
   const quorum = Math.floor(voters.length / 2) + 1;
-  if (voters.length === 0) return ["urgent", `${served_by} has not joined its cluster yet`, "Its log says what it waits for."];
+  if (voters.length === 0) return ["urgent", `${served_by} has not joined its cluster yet`, "The member's log says what it is waiting for."];
   if (findings.some(({ code }) => code === "no-leader")) {
     const cause = answering < quorum ? "No quorum" : "No leader";
-    return ["urgent", `${cause}: ${served_by} cannot serve writes`, `${reach}, and a quorum is ${quorum}.`];
+    return ["urgent", `${cause}: ${served_by} cannot serve writes`, `${reach}, and a quorum needs ${quorum}.`];
   }
   const leader = members.find((_, at) => roles[at] === "leader");
-  const detail = `${reach}${leader ? `, and ${leader.name === served_by ? "" : `${leader.name} `}leads` : ""}.`;
+  const detail = `${reach}.${leader ? ` The leader is ${leader.name}.` : ""}`;
   if (alarms.length > 0) {
     const names = [...new Set(alarms.map(([name]) => name))];
     const causes = findings.filter(({ code }) => CAUSES.includes(code)).map(({ title }) => `${title}.`);
@@ -137,33 +166,38 @@ function health(report, roles) {
   return ["good", findings.length ? `No problem found, ${counted(findings.length, "remark")}` : "No problem found", detail];
 }
 
-// The headline for what the member has said last, or for its silence.
+// The health in the latest report, or the reason why there is no report.
 function liveHealth() {
-  const [report, tables] = latest ?? [];
-  if (!failure) return health(report, tables[0].rows.map((row) => row[1][0]));
-  const lastSeen = shown ? `This page shows the state of ${timeOf(shown[0])}. ` : "";
-  return ["urgent", `Health unknown: ${report?.served_by ?? "the member"} gives no report`, `${lastSeen}Open that of another member. (${failure})`];
+  if (!failure) return health(latest[0], rolesIn(latest));
+  return ["urgent", `Health unknown: ${latest?.[0].served_by ?? "the member"} gives no report`,
+    `${failure} Open the status page of another member, or run "kelson doctor".`];
 }
 
+// The findings of a member that no longer responds may be obsolete, so they are not shown.
+const liveFindings = () => (failure ? [] : latest[0].findings);
+
 function drawHealth() {
-  if (!latest && !failure) return;
-  const [report, tables] = latest ?? [];
-  let [tone, headline, detail] = liveHealth();
-  if (isPaused && shown) {
-    const paused = `Paused, state of ${timeOf(shown[0])}`;
-    [tone, headline, detail] = tone === "good" ? ["remark", paused, "Press Pause again to go on."] : [tone, `${paused}. Now: ${headline}`, detail];
-  }
+  const [tone, headline, detail] = liveHealth();
   Object.assign(find("#health"), { className: `card ${tone}`, hidden: false });
   write("#health h2", headline);
-  write("#health p", detail);
-  const members = (failure || isPaused ? [] : report.members)
-    .map(({ name }, at) => element("li", {}, `${name} `, badge(tables[0].rows[at][1][0])));
-  if (members.map((each) => each.textContent).join("") !== find("#health ul").textContent) find("#health ul").replaceChildren(...members);
-  const isHeld = !isPaused && shown !== latest;
-  find("#held").hidden = !isHeld;
-  if (isHeld) write("#held", `The tables are held at ${timeOf(shown[0])} while text is selected.`);
-  find("main").classList.toggle("stale", Boolean(failure) || isPaused || isHeld);
-  document.title = `${tone === "good" ? "" : `${tone === "remark" ? "" : "⚠ "}${headline} · `}Kelson ${report?.served_by ?? ""}`;
+  write("#health p span", detail);
+  find("#advice").hidden = liveFindings().every(({ is_remark }) => is_remark);
+  const roles = failure ? [] : rolesIn(latest);
+  update(find("#health ul"), roles.map((role, at) => element("li", {}, `${latest[0].members[at].name} `, badge(role))));
+  document.title = `${tone === "good" ? "" : `⚠ ${headline} · `}Kelson ${latest?.[0].served_by ?? ""}`;
+}
+
+// Marks the tables and charts while they are not being refreshed, and says why.
+function drawStaleness() {
+  const time = shown && timeOf(shown[0]);
+  const current = "The health and the findings stay current.";
+  let text = "";
+  if (shown && failure) text = `The tables show the last report, of ${time}.`;
+  else if (shown && isPaused) text = `The tables are paused at ${time}. ${current}`;
+  else if (shown !== latest) text = `The tables are held at ${time} while text in them is selected. ${current}`;
+  write("#held", text);
+  find("#held").hidden = !text;
+  find("main").classList.toggle("stale", Boolean(text));
 }
 
 // Why a table has no rows.
@@ -178,13 +212,14 @@ function emptiness(view) {
 function table({ view, title, columns, rows: allRows, controls = [], coverage = "" }) {
   const headings = columns.map((name) => HEADINGS[name] ?? name);
   const { filter = "", sort, all } = choices();
-  const rows = allRows.filter((row) => row.some(([text]) => text.toLowerCase().includes(filter.toLowerCase())));
+  const textOf = ([text], at) => VALUES[columns[at]]?.[text] ?? text;
+  const rows = allRows.filter((row) => row.some((cell, at) => textOf(cell, at).toLowerCase().includes(filter.toLowerCase())));
   const most = ["events", ...BROWSED].includes(view) ? 100 : FIRST_ROWS;
   const isWhole = all === title;
   const more = rows.length <= most ? "" :
-    element("a", { href: address({ all: isWhole ? "" : title }), "data-control": "all" }, isWhole ? "Show fewer" : `Show all ${rows.length}`);
-  const frame = (...content) => element("section", { class: "card", "data-title": title },
-    element("div", { class: "heading" }, element("h2", {}, title), ...controls, more),
+    element("a", { href: address({ all: isWhole ? "" : title }), "data-key": "all" }, isWhole ? "Show fewer" : `Show all ${rows.length}`);
+  const frame = (...content) => element("section", { class: "card", "data-key": title },
+    element("div", { class: "heading" }, element("h2", {}, HEADINGS[title] ?? title), ...controls, more),
     coverage && element("p", { class: "dim" }, coverage), ...content);
   if (rows.length === 0) {
     const reason = allRows.length === 0 ? emptiness(view) : coverage ? "No row of this page matches." : "No row matches.";
@@ -195,17 +230,19 @@ function table({ view, title, columns, rows: allRows, controls = [], coverage = 
   if (by >= 0) rows.sort((one, other) => compare(one[by], other[by]));
   const kinds = columns.map((_, at) => (rows.some((row) => row[at]?.[1] != null) ? "number" : ""));
   const heading = (name, at) => element("th", { class: kinds[at] },
-    element("a", { href: address({ sort: name }), "data-control": name }, at === by ? `${headings[at]} ▾` : headings[at]));
-  const cell = ([given, , href, mark = ""], at) => {
+    element("a", { href: address({ sort: name }) }, at === by ? `${headings[at]} ▾` : headings[at]));
+  const cell = (given, at) => {
+    const [, , href, mark = ""] = given;
     const isHidden = shown[2].isAnonymous && ["Client URLs", "Peer URLs", "Runs for"].includes(columns[at]);
-    const text = isHidden ? "hidden" : given;
+    const text = isHidden ? "hidden" : textOf(given, at);
     const kind = `${text.length > 24 ? "long" : kinds[at]} ${isHidden || (view === "overview" && text === "unknown") ? "unknown" : mark}`;
     const content = href ? element("a", { href }, text) : columns[at] === "Role" ? badge(text) : text;
-    return element("td", { class: kind, "data-column": headings[at] }, content);
+    return element("td", { class: kind, "data-column": headings[at] }, element("div", {}, content));
   };
+  const line = (row) => element("tr", { class: row.kind ?? "", "data-key": row[0][0] }, ...row.map(cell));
   return frame(element("table", {},
     element("thead", {}, element("tr", {}, ...columns.map(heading))),
-    element("tbody", {}, ...(isWhole ? rows : rows.slice(0, most)).map((row) => element("tr", { class: row.kind ?? "" }, ...row.map(cell))))));
+    element("tbody", {}, ...(isWhole ? rows : rows.slice(0, most)).map(line))));
 }
 
 function amount(value, unit) {
@@ -242,7 +279,7 @@ function chart([title, field, unit], { members, time }, events) {
   });
   const legend = (choose) => members.map(({ name, state }, at) => {
     const value = choose(series[at]) ?? null;
-    // etcd tells no figures, and earlier versions no percentiles.
+    // etcd members report no figures, and earlier versions report no percentiles.
     const isKnown = field in (state?.history[0] ?? {});
     const text = value !== null ? amount(value, unit) : isKnown ? "none" : "unknown";
     return element("span", { class: isKnown ? `member${at}` : "dim" }, `${name}: ${text}`);
@@ -269,7 +306,7 @@ function eventStrip(events, time) {
   const since = new Date(now - span).toISOString().slice(0, 19).replace("T", " ");
   const legend = element("span", { class: "legend" }, ...[["trouble", "trouble"], ["member0", "new leader"], ["dim", "other"]]
     .map(([tone, name]) => element("span", { class: tone }, `| ${name}`)));
-  return element("section", { class: "card strip" }, drawing("ticks", "Events", 1000, describe, ...strokes),
+  return element("section", { class: "card strip", "data-key": "strip" }, drawing("ticks", "Events", 1000, describe, ...strokes),
     axis(`Events since ${since} UTC`, legend, timeOf({ time })));
 }
 
@@ -288,7 +325,7 @@ function showTip() {
 // A list is read when the reader asks for it, and not every few seconds: it costs the member more than a report.
 async function readList(url) {
   const asked = (browsed = { ...browsed, url, isLoading: true });
-  const page = await get(url, LIST_TIMEOUT_MS).catch(({ message }) => ({ refusal: `${message.trim()}. Trying again.` }));
+  const page = await get(url, LIST_TIMEOUT_MS).catch(({ message }) => ({ refusal: `${message} Trying again.` }));
   if (browsed !== asked) return;
   browsed = { url, ...page };
   draw();
@@ -301,17 +338,15 @@ function list(view) {
   if (browsed.url !== url) readList(url);
   const { path = [], table: listed, folders, next, refusal, isLoading } = browsed;
   const folder = (prefix) => address({ prefix, from: "", filter: "" });
-  const steps = [["All keys", ""], ...path].flatMap(([name, prefix]) => [" › ", element("a", { href: folder(prefix) }, name)]);
-  const parts = view === "keys" ? [element("p", { class: "card", "data-title": "Path" }, ...steps.slice(1))] : [];
+  const steps = [["All keys", ""], ...path].flatMap(([name, prefix]) => [" › ", element("a", { href: folder(prefix), "data-key": prefix }, name)]);
+  const parts = view === "keys" ? [element("p", { class: "card", "data-key": "path" }, ...steps.slice(1))] : [];
   if (!listed) return [...parts, element("p", { class: "card dim" }, refusal ?? "Loading …")];
   const rows = listed.rows.map(([[name], ...rest], at) => [[name, null, folders[at] && folder(folders[at])], ...rest]);
-  const again = element("button", { "data-control": "again" }, "Read again");
-  again.addEventListener("click", () => readList(url));
   const controls = [
     element("span", { class: "dim" }, isLoading ? "Loading …" : `Read at ${timeOf(browsed)}`),
-    again,
-    next ? element("a", { href: address({ from: next }) }, "Next page") : "",
-    from ? element("a", { href: address({ from: "" }) }, "First page") : "",
+    element("button", { id: "again" }, "Read again"),
+    next ? element("a", { href: address({ from: next }), "data-key": "next" }, "Next page") : "",
+    from ? element("a", { href: address({ from: "" }), "data-key": "first" }, "First page") : "",
   ];
   const isPart = (next || from) && (filter || listed.columns.includes(sort));
   const hint = view === "keys" ? " To find a key in the whole folder, give its beginning as the prefix." : "";
@@ -319,89 +354,170 @@ function list(view) {
   return [...parts, table({ ...listed, rows, controls, coverage })];
 }
 
-// Replaces the content, and keeps the focus on the same control, or near it if that is gone.
-function replaceMain(parts) {
+// If the update removes the control that has the focus, the focus moves to another control of the content.
+function updateMain(parts) {
   const main = find("main");
-  const keyOf = (each) => `${each.closest("[data-title]")?.dataset.title} ${each.dataset.control ?? each.textContent}`;
-  const focused = main.contains(document.activeElement) && keyOf(document.activeElement);
-  const scrolled = [...main.children].map((part) => part.scrollLeft);
-  main.replaceChildren(...parts);
-  parts.forEach((part, at) => (part.scrollLeft = scrolled[at]));
-  if (!focused) return;
-  const controls = [...main.querySelectorAll("a, button")];
-  const same = controls.find((each) => keyOf(each) === focused);
-  (same ?? main.querySelector("[data-control=again]") ?? controls[0])?.focus({ preventScroll: Boolean(same) });
+  const hadFocus = main.contains(document.activeElement);
+  update(main, parts);
+  if (hadFocus && !main.contains(document.activeElement)) (find("#again") ?? find("main a"))?.focus();
 }
 
-function draw() {
-  if (!isPaused || !shown) shown = latest;
-  drawHealth();
-  if (!shown) return;
-  const [report, [members, ...others], { user, hasLogin, isAnonymous, isReady }, events] = shown;
-  const tables = [membersTable(members, report), ...others];
-  write("#cluster", `cluster ${report.cluster_id} · member ${report.served_by}`);
-  const view = [...tables.map((each) => each.view), ...BROWSED].find((each) => each === choices().view) ?? "overview";
-  for (const link of find("nav").children) link.setAttribute("aria-current", link.hash === `#view=${view}`);
-  if (find("#filter").value !== (choices().filter ?? "")) find("#filter").value = choices().filter ?? "";
-  find("#unready").hidden = !report.is_restricted || isReady;
-  find("#certificate").hidden = !report.is_restricted || !isReady || hasLogin;
-  find("#login").hidden = !report.is_restricted || !hasLogin;
+// Shows who is logged in, and why names are hidden or public.
+function drawAccess() {
+  const [{ is_restricted }, , { user, hasLogin, isPublic, isReady }] = latest;
+  find("#public").hidden = !isPublic;
+  find("#unready").hidden = !is_restricted || isReady;
+  find("#certificate").hidden = !is_restricted || !isReady || hasLogin;
+  find("#login").hidden = !is_restricted || !hasLogin;
+  find("#login .anonymous").hidden = Boolean(user);
+  find("#login .restricted").hidden = !user;
   find("#user").hidden = !user;
+  write("#user span", user && `Logged in as ${user}${sessionStorage.token ? "" : " by client certificate"}`);
   find("#logout").hidden = !sessionStorage.token;
-  write("#user span", `Logged in as ${user}`);
+}
+
+function drawContent() {
+  const [report, [members, ...others], { isAnonymous }, events] = shown;
+  const tables = [membersTable(members, report), ...others.toSorted((one, other) => (other.title === WRITERS) - (one.title === WRITERS))];
+  write("#cluster", `cluster ${report.cluster_id} · member ${report.served_by}`);
+  const view = [...tables.map((each) => each.view), ...BROWSED].find((each) => each === viewOf(choices().view)) ?? "overview";
+  for (const link of find("nav").children) link.setAttribute("aria-current", viewOf(link.hash.split("=")[1]) === view);
+  if (find("#filter").value !== (choices().filter ?? "")) find("#filter").value = choices().filter ?? "";
   find("#prefix").hidden = view !== "keys";
   if (!BROWSED.includes(view)) browsed = {};
   const parts = BROWSED.includes(view) ? list(view) : tables.filter((each) => each.view === view).map(table);
   const strip = (events) => (isAnonymous ? [] : [eventStrip(events, report.time)]);
   if (view === "events") parts.unshift(...strip(events));
   if (view === "overview") {
-    const findings = (areRemarks) => findingCards(report.findings.filter(({ is_remark }) => is_remark === areRemarks));
+    const findings = (areRemarks) => findingCards(liveFindings().filter(({ is_remark }) => is_remark === areRemarks));
     parts.splice(0, 1, ...findings(false), parts[0], ...findings(true));
     const lately = events.filter(({ unix_ms }) => Date.parse(report.time) - unix_ms < OVERVIEW_MS);
     parts.splice(-1, 0, ...strip(lately), element("div", { class: "charts" }, ...CHARTS.map((each) => chart(each, report, events))));
   }
-  replaceMain(parts);
-  showTip();
+  updateMain(parts);
   write("footer", `As ${report.served_by} saw it at ${timeOf(browsed.time ? browsed : report)}`);
+}
+
+// Whether text in a table or chart is selected. New figures would replace that text, or move its row.
+function isSelecting() {
+  const selection = getSelection();
+  const parts = document.querySelectorAll("main > :not([data-code])");
+  return !selection.isCollapsed && [...parts].some((part) => selection.getRangeAt(0).intersectsNode(part));
+}
+
+function draw() {
+  if (!latest && !failure) return;
+  if (!shown || !(isPaused || isSelecting())) shown = latest;
+  drawHealth();
+  drawStaleness();
+  if (!shown) return;
+  drawAccess();
+  drawContent();
+  showTip();
+}
+
+// Sends a request with the token of the login. The message of each error is a sentence for the reader.
+async function request(url, timeoutMs, options = {}) {
+  const { token } = sessionStorage;
+  try {
+    const response = await fetch(url, { headers: token ? { token } : {}, signal: AbortSignal.timeout(timeoutMs), ...options });
+    return { status: response.status, text: (await response.text()).trim() };
+  } catch (cause) {
+    const isLate = cause.name === "TimeoutError";
+    throw new Error(isLate ? `The member did not respond within ${timeoutMs / 1000} s.` : "The connection to the member failed.", { cause });
+  }
 }
 
 async function get(url, timeoutMs) {
   const { token } = sessionStorage;
-  const response = await fetch(url, { headers: token ? { token } : {}, signal: AbortSignal.timeout(timeoutMs) });
-  if (!response.ok) throw new Error(await response.text());
-  const answer = await response.json();
-  // What was asked for before a logout must not appear after it.
-  return token === sessionStorage.token ? answer : get(url, timeoutMs);
+  const { status, text } = await request(url, timeoutMs);
+  // A response to a request from before a login or logout must not appear after it.
+  if (token !== sessionStorage.token) return get(url, timeoutMs);
+  if (status !== 200) throw new Error(`The request failed with status ${status}: ${text || "no reason given"}.`);
+  return JSON.parse(text);
 }
 
-function isSelecting() {
-  const selection = getSelection();
-  return !selection.isCollapsed && selection.getRangeAt(0).intersectsNode(find("main"));
+function notify(text) {
+  write("#notice", text);
+  find("#notice").hidden = !text;
 }
+
+function showLoginError(text, isOutage = false) {
+  write("output", text);
+  loginFailedAt = isOutage ? performance.now() : undefined;
+}
+
+// Forgets the token, and everything on the page or in its address that the user was allowed to see.
+function forgetLogin() {
+  sessionStorage.removeItem("token");
+  history.replaceState(null, "", `#${new URLSearchParams({ view: choices().view ?? "overview" })}`);
+  for (const input of document.querySelectorAll("#prefix input, #filter")) input.value = "";
+  forgetReports();
+}
+
+function forgetReports() {
+  [latest, shown, browsed] = [undefined, undefined, {}];
+  document.title = "Kelson";
+  for (const selector of ["main", "footer", "#cluster", "#tip", "#health h2", "#health p span", "#health ul", "#user span"]) {
+    find(selector).replaceChildren();
+  }
+  for (const selector of ["#health", "#held", "#tip", "#user"]) find(selector).hidden = true;
+}
+
+const accessIn = ([{ is_restricted }, , { user, isAnonymous }]) => JSON.stringify([is_restricted, user, isAnonymous]);
 
 async function refresh() {
   try {
-    latest = await get("page.json", REPORT_TIMEOUT_MS);
-    failure = undefined;
+    const response = await get("page.json", REPORT_TIMEOUT_MS);
+    if (sessionStorage.token && !response[2].user) {
+      forgetLogin();
+      notify("Your login has ended, because its token has expired, users or roles have changed, or the member has restarted.");
+    } else if (latest && accessIn(latest) !== accessIn(response)) {
+      // Neither a pause nor a selection keeps names that the reader may no longer see.
+      forgetReports();
+    }
+    [latest, failure] = [response, undefined];
+    const hasLeader = response[0].findings.every(({ code }) => code !== "no-leader");
+    if (hasLeader && performance.now() - loginFailedAt > LOGIN_ERROR_MS) showLoginError("");
+    if (browsed.refusal && !browsed.isLoading) readList(browsed.url);
   } catch (error) {
-    failure = error.message.trim() || "no reason given";
+    failure = error.message;
   }
-  // New tables would drop the text that the reader has selected.
-  if (shown && (isPaused || isSelecting())) return drawHealth();
-  if (browsed.refusal && !browsed.isLoading && !failure) readList(browsed.url);
   draw();
 }
 
-function pause(isOn) {
-  isPaused = isOn;
-  find("#pause").setAttribute("aria-pressed", isOn);
+// Makes the member delete a token, and returns whether the member has confirmed the deletion.
+function revoke(token) {
+  return request("logout", REPORT_TIMEOUT_MS, { method: "POST", headers: { token } }).then(({ status }) => status === 200, () => false);
 }
 
-async function becomeUser(token) {
+async function logOut() {
+  const { token } = sessionStorage;
+  forgetLogin();
+  notify("Logging out …");
+  const [isRevoked] = await Promise.all([revoke(token), refresh()]);
+  notify(isRevoked ? "You have logged out, and the member has revoked the token." :
+    "This browser has forgotten the token, but the member did not confirm the logout. The token may stay valid until it expires or the member restarts.");
+}
+
+// A failed attempt changes neither the current login nor the user name in the form.
+async function logIn(form) {
+  const body = JSON.stringify(Object.fromEntries(new FormData(form)));
+  form.elements.password.value = "";
+  showLoginError("");
+  let response;
+  try {
+    response = await request("login", LIST_TIMEOUT_MS, { method: "POST", headers: {}, body });
+  } catch ({ message }) {
+    return showLoginError(`The login failed. ${message}`, true);
+  }
+  const { token, message = response.text } = response.text.startsWith("{") ? JSON.parse(response.text) : {};
+  if (!token) return showLoginError(`The login failed: ${message}`, response.status >= 500);
+  if (sessionStorage.token) revoke(sessionStorage.token);
   sessionStorage.token = token;
-  [latest, shown, browsed] = [undefined, undefined, {}];
-  pause(false);
-  find("main").replaceChildren();
+  form.reset();
+  notify("");
+  forgetReports();
   await refresh();
 }
 
@@ -425,18 +541,20 @@ find("#filter").addEventListener("input", ({ target }) => {
   history.replaceState(null, "", address({ filter: target.value }));
   draw();
 });
+find("main").addEventListener("click", ({ target }) => {
+  if (target.id === "again") readList(browsed.url);
+});
+find("#advice").addEventListener("click", () => scrollTo(0, 0));
 find("#pause").addEventListener("click", () => {
-  pause(!isPaused);
+  isPaused = !isPaused;
+  write("#pause", isPaused ? "Resume" : "Pause");
+  find("#pause").classList.toggle("active", isPaused);
   draw();
 });
-find("#logout").addEventListener("click", () => becomeUser(""));
-find("#login").addEventListener("submit", async (event) => {
+find("#logout").addEventListener("click", logOut);
+find("#login").addEventListener("submit", (event) => {
   event.preventDefault();
-  const body = JSON.stringify(Object.fromEntries(new FormData(event.target)));
-  event.target.reset();
-  const answer = await fetch("login", { method: "POST", body }).then((response) => response.json()).catch((error) => error);
-  find("output").textContent = answer.message ?? "";
-  await becomeUser(answer.token ?? "");
+  logIn(event.target);
 });
 
 async function keepFresh() {
