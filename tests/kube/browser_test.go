@@ -3,6 +3,9 @@ package kube
 import (
 	"bufio"
 	"context"
+	"crypto/sha256"
+	"crypto/tls"
+	"encoding/base64"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -36,13 +39,22 @@ type answer struct {
 	ExceptionDetails    any
 }
 
-func newBrowser(t *testing.T) *browser {
+// trusting returns the flag with which Chromium accepts the certificate of a server.
+func trusting(t *testing.T, server certPair) string {
+	pair, err := tls.LoadX509KeyPair(server.certFile, server.keyFile)
+	must(t, err, "load the certificate")
+	digest := sha256.Sum256(pair.Leaf.RawSubjectPublicKeyInfo)
+	return "--ignore-certificate-errors-spki-list=" + base64.StdEncoding.EncodeToString(digest[:])
+}
+
+func newBrowser(t *testing.T, flags ...string) *browser {
 	profile, err := os.MkdirTemp("", "chromium")
 	must(t, err, "make a profile")
 	command := exec.Command("chromium", "--headless", "--disable-gpu", "--disable-quic", "--no-first-run",
 		"--disable-background-networking", "--disable-component-update", "--disable-sync", "--hide-scrollbars",
 		"--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 		"--remote-debugging-pipe", "--user-data-dir="+profile)
+	command.Args = append(command.Args, flags...)
 	if os.Geteuid() == 0 {
 		command.Args = append(command.Args, "--no-sandbox")
 	}
@@ -153,13 +165,37 @@ func (b *browser) enter(selector, text string) {
 	b.call("Input.insertText", object{"text": text})
 }
 
-// pointAt moves the pointer to the middle of an element.
-func (b *browser) pointAt(selector string) {
+func (b *browser) logIn(name, password string) {
+	b.run("document.querySelector('#login').reset()")
+	b.enter("[name=name]", name)
+	b.enter("[name=password]", password)
+	b.click("Log in")
+}
+
+func (b *browser) selectText(selector string) {
+	b.run("getSelection().selectAllChildren(document.querySelector(%q))", selector)
+}
+
+// waitForRefresh waits for two reports, so that the page has certainly drawn the first.
+func (b *browser) waitForRefresh() {
+	b.run("performance.clearResourceTimings()")
+	b.waitUntil("performance.getEntriesByName(new URL('page.json', location)).length >= 2")
+}
+
+// mouse sends a mouse event at the middle of an element.
+func (b *browser) mouse(selector string, event object) {
 	b.run("document.querySelector(%q).scrollIntoView()", selector)
 	middle := func(start, length string) any {
 		return b.run("((box) => box.%s + box.%s / 2)(document.querySelector(%q).getBoundingClientRect())", start, length, selector)
 	}
-	b.call("Input.dispatchMouseEvent", object{"type": "mouseMoved", "x": middle("x", "width"), "y": middle("y", "height")})
+	event["x"], event["y"] = middle("x", "width"), middle("y", "height")
+	b.call("Input.dispatchMouseEvent", event)
+}
+
+func (b *browser) pointAt(selector string) { b.mouse(selector, object{"type": "mouseMoved"}) }
+
+func (b *browser) resize(width int) {
+	b.call("Emulation.setDeviceMetricsOverride", object{"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false})
 }
 
 // look checks that the page fits a phone and a desktop. If KELSON_SCREENSHOTS names a folder, it gets
@@ -167,7 +203,7 @@ func (b *browser) pointAt(selector string) {
 func (b *browser) look(name string) {
 	folder := os.Getenv("KELSON_SCREENSHOTS")
 	for _, width := range []int{390, 1280} {
-		b.call("Emulation.setDeviceMetricsOverride", object{"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false})
+		b.resize(width)
 		if b.run("document.documentElement.scrollWidth <= %d", width) != true {
 			b.t.Errorf("%s is wider than %d pixels", name, width)
 		}

@@ -115,7 +115,7 @@ func (c *clinic) expect(finding string) {
 
 func (c *clinic) clickThrough() {
 	b := c.browser
-	b.open(c.pages[1] + "#view=fill")
+	b.open(c.pages[1] + "#view=storage")
 	b.waitFor("Keys and clients are hidden")
 	if strings.Contains(b.text(), "/registry/") {
 		c.t.Fatal("keys are shown without a client certificate")
@@ -264,10 +264,8 @@ func (c *clinic) logIn() {
 	}
 	b := c.browser
 	b.open(m.url() + "/status#view=fill")
-	b.waitFor("You see only the keys that you may read")
-	b.enter("[name=name]", "root")
-	b.enter("[name=password]", "secret")
-	b.click("Log in")
+	b.waitFor("Log in to see")
+	b.logIn("root", "secret")
 	b.waitFor("private/a")
 	b.click("Events")
 	b.waitFor("The user root is added")
