@@ -21,9 +21,11 @@ pub(super) fn largest_writer(report: &Report) -> String {
     writers.max_by_key(|writer| writer.bytes).map_or_else(String::new, |writer| {
         let Writer { client, prefix, bytes } = writer;
         let bytes = size(*bytes as f64);
-        format!(
-            " In the last five minutes, {client} has written the most: {bytes} to \"{prefix}\"."
-        )
+        let keys = match prefix.is_empty() {
+            true => "keys without a prefix".to_owned(),
+            false => format!("\"{prefix}\""),
+        };
+        format!(" In the last five minutes, {client} has written the most: {bytes} to {keys}.")
     })
 }
 
