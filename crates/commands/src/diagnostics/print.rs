@@ -4,9 +4,8 @@ use kelson_report::model::{Finding, Report};
 use kelson_report::tables::{self, Cell, Table};
 use kelson_report::text::columns;
 
-pub(super) const RESTRICTED: &str = "Clients, and keys that you may not read, are left out: use \
-    --user root. Logging in needs a leader. A member that has just started also leaves them out \
-    until it has a leader.\n";
+pub(super) const RESTRICTED: &str = "Clients, and keys that you may not read, are hidden. To see them, \
+    use --user root. A login works only while the member is ready and has a leader.\n";
 
 pub(super) fn json(content: &impl serde::Serialize) -> String {
     serde_json::to_string(content).expect("numbers and texts always serialize") + "\n"

@@ -49,7 +49,7 @@ pub fn make_sole_member(
         "member-id" = format!("{own:x}"),
         removed = ?remove.iter().map(|id| format!("{id:x}")).collect::<Vec<_>>(),
         event = "new-cluster",
-        detail = format!("{} goes on alone; all other members are removed", peer.name),
+        detail = format!("{} continues as the only member; all other members are removed", peer.name),
         "forcing a new cluster of this member alone; discard the data of the others"
     );
     // This member's row may be missing or outdated in the state, because the entry with the new row

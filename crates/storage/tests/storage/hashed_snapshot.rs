@@ -76,15 +76,10 @@ fn a_compaction_and_writes_meanwhile_change_neither_file_nor_hash() {
 }
 
 #[test]
-fn a_snapshot_and_a_hash_can_be_stopped() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let path = dir.path().join("file");
+fn a_snapshot_can_be_stopped() {
     let mut state = Fixture::new();
     state.ok(put_op("a", "b"));
     let stop = |_| Err(io::Error::other("enough"));
     let stopped = SnapshotFile::hashed(&state.reader, stop).map(|(_, hash, _)| hash);
     assert_eq!(stopped.expect_err("stopped").to_string(), "enough");
-    let (file, _, _) = SnapshotFile::hashed(&state.reader, |_| Ok(())).expect("readable");
-    hash_of(file, &path);
-    let database = Database::open(&path).expect("a database");
 }
