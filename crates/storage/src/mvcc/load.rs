@@ -293,18 +293,20 @@ impl Loader {
     }
 
     /// Evicts the oldest values if the index exceeds its memory limit. All rows come from disk, so
-    /// any value may be evicted. Each eviction frees half of the limit, because it costs a walk
-    /// over all keys.
+    /// any value may be evicted. An eviction costs a walk over all keys, so it frees half of the
+    /// limit. Tiny values are evicted last, and only until a sixteenth of their limit is free.
     fn unload(&mut self) {
         if self.index.memory() <= self.unload_above {
             return;
         }
         self.is_exceeded = true;
-        for (max, tiny_values) in [(self.memory_max, true), (self.tiny_values_max, false)] {
+        for (max, part, tiny_values) in
+            [(self.memory_max, 2, true), (self.tiny_values_max, 16, false)]
+        {
             let excess = self.index.memory() - max;
             if excess > 0 {
                 let keeps = Keeps { addresses: false, tiny_values };
-                let until = self.index.revision_to_free(excess + self.memory_max / 2, keeps);
+                let until = self.index.revision_to_free(excess + max / part, keeps);
                 let scratch = &mut Vec::new();
                 for block in 0..self.index.block_count() {
                     self.index.unload_block(block, until, keeps, scratch);

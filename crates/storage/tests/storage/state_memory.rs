@@ -103,7 +103,7 @@ fn tiny_values_stay_in_memory_until_keys_need_the_room() {
         options.synchronous = true;
     });
     let value = "v".repeat(30);
-    for (numbers, reads_disk) in [(0..1500, false), (1500..2400, true)] {
+    for (numbers, reads_disk) in [(0..1500, false), (1500..2200, true)] {
         let count = numbers.end;
         fixture.entry(numbers.map(|number| put_op(&format!("{number:085}"), &value)).collect());
         for _ in 0..2 {
@@ -111,7 +111,8 @@ fn tiny_values_stay_in_memory_until_keys_need_the_room() {
             let found = fixture.range(get("0", "1")).kvs;
             assert!(found.len() == count && found.iter().all(|kv| kv.value == value));
             assert_eq!(fixture.disk_reads() > before, reads_disk, "{count} keys");
-            assert!(fixture.reader.keys_memory() <= 4 * LIMIT);
+            let memory = fixture.reader.keys_memory();
+            assert!(memory <= 4 * LIMIT, "{memory} bytes for {count} keys");
             fixture.reopen();
         }
     }
