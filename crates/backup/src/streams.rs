@@ -86,6 +86,12 @@ impl<W: Write> Write for Counted<W> {
     }
 }
 
+/// Creates a file that must not exist yet. Only its owner may read it, because backups contain
+/// password hashes.
+pub(super) fn create_private(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+}
+
 /// A file that is synced in small steps.
 #[derive(Debug)]
 pub(super) struct SteadyFile {
@@ -94,11 +100,9 @@ pub(super) struct SteadyFile {
 }
 
 impl SteadyFile {
-    /// Creates a file that must not exist yet. Only its owner may read it, because backups contain
-    /// password hashes.
+    /// See [`create_private`].
     pub(super) fn create(path: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-        Ok(Self { file, unsynced: 0 })
+        Ok(Self { file: create_private(path)?, unsynced: 0 })
     }
 
     /// Syncs what is left.

@@ -13,7 +13,7 @@ use super::AfterBytes;
 use super::error::BackupError;
 use super::record::Record;
 use super::repository::Repository;
-use super::streams::{Hashed, SteadyFile};
+use super::streams::{Hashed, create_private};
 
 /// Bytes that are decompressed in one step.
 const STEP: usize = 256 << 10;
@@ -21,7 +21,7 @@ const STEP: usize = 256 << 10;
 const STEPS_AHEAD: usize = 8;
 
 /// Decompresses a backup and checks the size and the digest of its file. `to` must not exist; after an
-/// error it is gone again. `after` is called with the number of bytes after each step. Blocking.
+/// error it is gone again. It is temporary, and is not synced. `after` is called with the number of bytes after each step. Blocking.
 ///
 /// # Errors
 /// The backup is damaged, a file cannot be read or written, or an error of `after`.
@@ -31,7 +31,7 @@ pub(crate) fn decompress(
     to: &Path,
     after: AfterBytes<'_>,
 ) -> Result<(), BackupError> {
-    let mut out = SteadyFile::create(to).map_err(BackupError::io("create", to))?;
+    let mut out = create_private(to).map_err(BackupError::io("create", to))?;
     let write = |bytes: &[u8]| out.write_all(bytes).map_err(BackupError::io("write", to));
     let decompressed = read_snapshot(repository, record, write, after);
     if decompressed.is_err() {

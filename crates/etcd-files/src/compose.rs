@@ -64,7 +64,8 @@ impl SnapshotWriter {
         self.file.write_all(&full).map_err(|error| EtcdFileError::io("write", &self.path, error))
     }
 
-    /// Writes everything except the rows, and the digest. Returns the digest.
+    /// Writes everything except the rows, and the digest. Returns the digest. The file is not
+    /// synced, because it is a temporary input of a restore.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -76,7 +77,6 @@ impl SnapshotWriter {
             file.write_all_at(&metas, 0)?;
             let digest = digest(&mut file)?;
             file.write_all(&digest)?;
-            file.sync_all()?;
             Ok(digest)
         });
         written.map_err(|error| EtcdFileError::io("write", &path, error))
