@@ -93,7 +93,8 @@ struct QueuedCommand {
 
 #[derive(Default)]
 struct Queue {
-    commands: FairQueue<QueuedCommand>,
+    /// The commands are boxed, because each insertion and removal moves its neighbors.
+    commands: FairQueue<Box<QueuedCommand>>,
     is_closed: bool,
 }
 
@@ -308,6 +309,7 @@ impl Proposer {
 
     fn enqueue(&self, flow: Flow, queued: QueuedCommand) -> Result<(), Error> {
         let bytes = queued.bytes;
+        let queued = Box::new(queued);
         {
             let Queue { commands, is_closed } = &mut *self.queue.lock();
             if *is_closed {
@@ -481,24 +483,28 @@ impl Proposer {
     /// longer wait are dropped.
     fn next_batch(&self) -> Option<Vec<QueuedCommand>> {
         loop {
-            let mut batch = Vec::new();
+            let mut taken = Vec::new();
             let mut bytes = 0;
             let mut size = 0;
             {
                 let commands = &mut self.queue.lock().commands;
-                while batch.len() < BATCH_COMMANDS {
-                    let Some((ticket, _, next)) = commands.iter().next() else { break };
+                while taken.len() < BATCH_COMMANDS {
+                    let Some((ticket, flow, next)) = commands.iter().next() else { break };
                     size += next.bytes + next.apply_cost;
-                    if size > BATCH_BYTES && !batch.is_empty() {
+                    if size > BATCH_BYTES && !taken.is_empty() {
                         break;
                     }
                     bytes += next.bytes;
-                    batch.extend(commands.take(ticket));
+                    taken.extend(commands.take(ticket).map(|queued| (flow.connection, queued)));
                 }
             }
-            if batch.is_empty() {
+            if taken.is_empty() {
                 return None;
             }
+            // The fair queue alternates between connections. If the results were delivered in that
+            // order, each connection would wake up and write to its socket many times per entry.
+            taken.sort_by_key(|(connection, _)| *connection);
+            let mut batch = Vec::from_iter(taken.into_iter().map(|(_, queued)| *queued));
             self.waiters
                 .mark_proposed(&mut batch, |queued: &QueuedCommand| queued.command.request_id);
             let kept: usize = batch.iter().map(|queued| queued.bytes).sum();
@@ -517,7 +523,7 @@ impl Proposer {
         for command in batch.commands {
             let bytes = command.encoded_len();
             self.bytes_in_flight.fetch_add(bytes, Ordering::Relaxed);
-            queue.commands.push_front(QueuedCommand { command, bytes, apply_cost: 0 });
+            queue.commands.push_front(Box::new(QueuedCommand { command, bytes, apply_cost: 0 }));
         }
         drop(queue);
         self.was_refused.store(true, Ordering::Relaxed);

@@ -127,8 +127,8 @@ async fn batches_take_each_connection_in_turn_and_end_at_their_bounds() {
     }
     callers.push(rig.enqueue(1000, 1, MODEST));
     let first = rig.next_ids();
-    assert_eq!(first.len(), BATCH_COMMANDS);
-    assert!(first[..4].contains(&1000), "{first:?}");
+    // Within an entry, the commands of a connection stand together.
+    assert_eq!(first, Vec::from_iter((0..BATCH_COMMANDS as u64 - 1).chain([1000])));
     assert_eq!(rig.next_ids(), (255..300).collect::<Vec<u64>>());
     // A command larger than the batch limit gets its own batch.
     for (id, bytes) in [(1, 10), (2, BATCH_BYTES + 1), (3, 10)] {
