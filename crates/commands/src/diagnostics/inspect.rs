@@ -62,7 +62,10 @@ fn read(matches: &ArgMatches, runtime: &Runtime) -> Result<Usage, Box<dyn Error>
         return count(&backup::open_point(&repository, &mut plan, &std::env::temp_dir())?.database);
     }
     if !path.is_dir() {
-        return count(&sources::open_file(path, &std::env::temp_dir())?);
+        let history = sources::open_file(path, &std::env::temp_dir())?;
+        let counted = count(&history.database);
+        history.finish_checks()?;
+        return counted;
     }
     if !path.join("member/identity").try_exists()? || kelson_etcd_files::is_etcd_dir(path) {
         return count(&Database::open(&path.join("member/snap/db"))?);

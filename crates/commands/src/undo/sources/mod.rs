@@ -108,9 +108,7 @@ impl Source {
     /// The next older snapshot.
     pub(crate) fn next(&mut self, work_dir: &Path) -> Result<Option<History>, Box<dyn Error>> {
         match self {
-            Self::File(path) => {
-                path.take().map(|path| History::of(open_file(&path, work_dir)?)).transpose()
-            }
+            Self::File(path) => path.take().map(|path| open_file(&path, work_dir)).transpose(),
             Self::Repository(backups) => report_io(|| backups.next()),
             Self::Store(kept) => kept.next(),
         }
