@@ -119,15 +119,7 @@ impl<T> Default for FairQueue<T> {
 impl<T> FairQueue<T> {
     /// Adds an item. A cost of 0 counts as 1.
     pub fn push(&mut self, flow: Flow, cost: usize, item: T) -> Ticket {
-        self.insert(flow, cost.max(1), item, false)
-    }
-
-    /// Puts an item that was already served once back at the head of the queue.
-    pub fn push_front(&mut self, item: T) {
-        self.insert(Flow::MEMBER, 1, item, true);
-    }
-
-    fn insert(&mut self, flow: Flow, cost: usize, item: T, is_first: bool) -> Ticket {
+        let cost = cost.max(1);
         let client = self.clients.entry(flow.client).or_default();
         let connection = self.connections.entry(flow).or_insert_with(|| {
             client.connections += 1;
@@ -140,8 +132,7 @@ impl<T> FairQueue<T> {
         connection.finish =
             connection.finish.max(self.now) + cost as u128 * client.connections as u128;
         self.arrivals += 1;
-        let finish = if is_first { 0 } else { connection.finish };
-        let ticket = Ticket { finish, arrival: self.arrivals };
+        let ticket = Ticket { finish: connection.finish, arrival: self.arrivals };
         self.items.insert(ticket, Queued { flow, cost, item });
         ticket
     }

@@ -6,6 +6,7 @@
 //! after the local apply, `waiters` delivers each result to its caller by request id.
 
 mod attempt;
+mod queue;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -21,12 +22,13 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 
 use self::attempt::Attempt;
+use self::queue::{COMMAND_COST, CommandQueue, ENTRIES_IN_FLIGHT, QueuedCommand};
 use crate::core::binaries::Binaries;
 use crate::core::ids::Term;
 use crate::core::progress::Progress;
 use crate::core::propose_error::ProposeError;
 use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
-use crate::fair::{Capacity, FairQueue, Flow, Held};
+use crate::fair::{Capacity, Flow, Held};
 use crate::hooks::EntryOf;
 use crate::requests::forward::Forwarder;
 use crate::requests::group_commit::GroupCommit;
@@ -35,15 +37,6 @@ use crate::storage::state_machine::Raft;
 use crate::storage::status::Status;
 use crate::storage::waiters::{ProposalResult, Waiters};
 
-/// Maximum number of commands in one entry.
-const BATCH_COMMANDS: usize = 256;
-/// Maximum bytes of commands in one entry. A single larger command gets its own entry.
-const BATCH_BYTES: usize = 256 * 1024;
-/// Maximum number of entries in flight. More would make batches smaller without adding throughput.
-const ENTRIES_IN_FLIGHT: usize = 4;
-/// The cost of a command in the fair queue, in addition to its size. Small commands then fill an
-/// entry at the same total cost as large ones. Unit: bytes.
-const COMMAND_COST: usize = BATCH_BYTES / BATCH_COMMANDS;
 /// The maximum number of queued commands. At full speed, the member needs about four seconds to
 /// process `common` commands.
 const QUEUE: Capacity = Capacity { common: 65_536, reserve: 16_384 };
@@ -82,19 +75,9 @@ pub(crate) struct ProposerLimits {
     pub(crate) timeout: Duration,
 }
 
-struct QueuedCommand {
-    command: Command,
-    /// The size of the encoded command.
-    bytes: usize,
-    /// The estimated time to apply the command, from `Reader::apply_cost`. It is expressed in
-    /// bytes, and counts toward the size of a batch.
-    apply_cost: usize,
-}
-
 #[derive(Default)]
 struct Queue {
-    /// The commands are boxed, because each insertion and removal moves its neighbors.
-    commands: FairQueue<Box<QueuedCommand>>,
+    commands: CommandQueue,
     is_closed: bool,
 }
 
@@ -252,9 +235,7 @@ impl Proposer {
     /// Whether a client has queued more than one round of replication can carry, and the connection
     /// `flow`, whose last command had `bytes` bytes, is among those that cause this backlog.
     pub(crate) fn is_backlogged(&self, flow: Flow, bytes: usize) -> bool {
-        let commands = &self.queue.lock().commands;
-        commands.backlog(flow).client > ENTRIES_IN_FLIGHT * BATCH_BYTES
-            && commands.is_heavy(flow, COMMAND_COST + bytes)
+        self.queue.lock().commands.is_backlogged(flow, bytes)
     }
 
     async fn propose_uncounted(&self, source: Source, op: Op) -> ProposalResult {
@@ -309,7 +290,6 @@ impl Proposer {
 
     fn enqueue(&self, flow: Flow, queued: QueuedCommand) -> Result<(), Error> {
         let bytes = queued.bytes;
-        let queued = Box::new(queued);
         {
             let Queue { commands, is_closed } = &mut *self.queue.lock();
             if *is_closed {
@@ -326,7 +306,7 @@ impl Proposer {
             {
                 return Err(Error::TooManyRequests);
             }
-            commands.push(flow, COMMAND_COST + bytes + queued.apply_cost, queued);
+            commands.push(flow, queued);
             self.bytes_in_flight.fetch_add(bytes, Ordering::Relaxed);
         }
         self.arrived.notify_one();
@@ -479,32 +459,15 @@ impl Proposer {
         self.queue.lock().is_closed
     }
 
-    /// Takes the next batch of commands in the order of the fair queue. Commands whose callers no
+    /// Takes the next batch of commands. Commands whose callers no
     /// longer wait are dropped.
     fn next_batch(&self) -> Option<Vec<QueuedCommand>> {
         loop {
-            let mut taken = Vec::new();
-            let mut bytes = 0;
-            let mut size = 0;
-            {
-                let commands = &mut self.queue.lock().commands;
-                while taken.len() < BATCH_COMMANDS {
-                    let Some((ticket, flow, next)) = commands.iter().next() else { break };
-                    size += next.bytes + next.apply_cost;
-                    if size > BATCH_BYTES && !taken.is_empty() {
-                        break;
-                    }
-                    bytes += next.bytes;
-                    taken.extend(commands.take(ticket).map(|queued| (flow.connection, queued)));
-                }
-            }
-            if taken.is_empty() {
+            let mut batch = self.queue.lock().commands.take_batch();
+            if batch.is_empty() {
                 return None;
             }
-            // The fair queue alternates between connections. If the results were delivered in that
-            // order, each connection would wake up and write to its socket many times per entry.
-            taken.sort_by_key(|(connection, _)| *connection);
-            let mut batch = Vec::from_iter(taken.into_iter().map(|(_, queued)| *queued));
+            let bytes: usize = batch.iter().map(|queued| queued.bytes).sum();
             self.waiters
                 .mark_proposed(&mut batch, |queued: &QueuedCommand| queued.command.request_id);
             let kept: usize = batch.iter().map(|queued| queued.bytes).sum();
@@ -520,10 +483,10 @@ impl Proposer {
     fn requeue(&self, batch: Batch) {
         self.waiters.mark_unproposed(batch.commands.iter().map(|command| command.request_id));
         let mut queue = self.queue.lock();
-        for command in batch.commands {
+        for command in batch.commands.into_iter().rev() {
             let bytes = command.encoded_len();
             self.bytes_in_flight.fetch_add(bytes, Ordering::Relaxed);
-            queue.commands.push_front(Box::new(QueuedCommand { command, bytes, apply_cost: 0 }));
+            queue.commands.push_front(QueuedCommand { command, bytes, apply_cost: 0 });
         }
         drop(queue);
         self.was_refused.store(true, Ordering::Relaxed);

@@ -5,6 +5,7 @@ use kelson_storage::Identity;
 use kelson_storage::log::LogOptions;
 use tempfile::TempDir;
 
+use super::queue::{BATCH_BYTES, BATCH_COMMANDS};
 use super::*;
 use crate::core::ids::{MemberId, Term};
 
@@ -122,10 +123,13 @@ async fn bytes_in_flight_are_bounded() {
 async fn batches_take_each_connection_in_turn_and_end_at_their_bounds() {
     let rig = rig(Duration::from_secs(60));
     let mut callers = Vec::new();
-    for id in 0..300 {
+    let round = 5000..5000 + (ENTRIES_IN_FLIGHT * BATCH_COMMANDS) as u64;
+    for id in round.clone().chain(0..300) {
         callers.push(rig.enqueue(id, 1, FLOOD));
     }
     callers.push(rig.enqueue(1000, 1, MODEST));
+    // What one round can carry keeps its order of arrival.
+    assert!((0..ENTRIES_IN_FLIGHT).flat_map(|_| rig.next_ids()).eq(round));
     let first = rig.next_ids();
     // Within an entry, the commands of a connection stand together.
     assert_eq!(first, Vec::from_iter((0..BATCH_COMMANDS as u64 - 1).chain([1000])));
