@@ -89,6 +89,7 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
     let survey = |database: &Database| {
         Ok((!is_chosen && database.has_row(is_of_apiserver)?, database.metadata()?.members))
     };
+    let mut is_raised = false;
     let decide = |dir: &Path, (is_of_kubernetes, members): (bool, Vec<Member>)| {
         check_peers(matches, &request, &members).map_err(RestoreError::Unpack)?;
         note_replaced_members(dir, &request, &members)?;
@@ -96,11 +97,14 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
             let revisions = bump.map_or(Revisions::Keep, Revisions::Bump);
             return Ok(Beginning { revisions, expects_backups: false });
         }
-        say("this is Kubernetes data, and informers would not notice a return to old revisions, \
-             so the cluster raises its revision before it serves. --keep-revisions prevents that");
+        is_raised = true;
         Ok(Beginning { revisions: Revisions::RaiseAbove(0), expects_backups: false })
     };
     let summary = carry_out(matches, &request, |_| Ok(snapshot), survey, decide)?;
+    if is_raised {
+        say("this is Kubernetes data, and informers would not notice a return to old revisions, \
+             so the cluster raises its revision before it serves. --keep-revisions prevents that");
+    }
     // Scripts wait for `added member` and `restored snapshot`, the words of etcdutl.
     for (name, urls) in &request.initial_cluster {
         say(&format!("added member {name} at {}", urls.join(",")));

@@ -241,9 +241,12 @@ async fn temporary_copies_are_private_and_gone_after_a_signal() {
     server.stop();
     let from = format!("--from={}", repo.path().display());
     let stopped = format!("--data-dir={}", server.data_dir.display());
+    // A verification needs no temporary copy.
+    let mut verify = Command::new(kelson_binary());
+    verify.args(["backup", "verify", &from, &key]).env("TMPDIR", keys.path().join("missing"));
+    assert!(verify.status().expect("runs").success());
     for words in [
-        &["backup", "verify", &from, &key][..],
-        &["backup", "restore", &from, &key, "--data-dir=new"],
+        &["backup", "restore", &from, &key, "--data-dir=new"][..],
         &["export", &stopped, "--to=new"],
     ] {
         // A command may end before the signal arrives.
