@@ -93,8 +93,8 @@ class Cluster(Machines):
         self.wait("cp1", f"{restore} --initial-cluster {members} --replace --dry-run")
 
     def check_kelson(self, nodes: Sequence[str] = NODES) -> None:
-        """The cluster is sound, and runs the Kelson image and the settings of cp1's kelson.yaml."""
-        settings = (self.root("cp1") / "root/kelson.yaml").read_text()
+        """The cluster is sound, and runs the Kelson image and the settings of kelson.yaml."""
+        settings = (self.root("admin") / "root/kelson.yaml").read_text()
         [image] = [image for image in guide.kelson_images() if f"imageTag: {image.rpartition(':')[2]}\n" in settings]
         self.check_data(nodes)
         self.check_image(image, nodes)

@@ -105,6 +105,8 @@ def roll_back_late(cluster: Cluster) -> None:
 
 
 def lost_member(cluster: Cluster) -> None:
+    # The dangerous case is a manifest that lists only its own member, as after any upgrade.
+    cluster.run("cp2", "grep -e '--initial-cluster=cp2=[^,]*$' /etc/kubernetes/manifests/etcd.yaml || update_member")
     cluster.power_off("cp2")
     (cluster.root("cp2") / "var/lib/etcd/member").rename(cluster.root("cp2") / f"tmp/member-{time.time_ns()}")
     cluster.boot("cp2")
