@@ -55,7 +55,7 @@ def backups(cluster: Cluster) -> None:
 def memory(cluster: Cluster) -> None:
     cluster.follow("Memory")
     for node in NODES:
-        cluster.run(node, """grep -q '"memory-limit":"2048MiB"' /var/log/pods/kube-system_etcd-*/etcd/*.log""")
+        cluster.run(node, """grep -q '"memory-limit":"2GiB"' /var/log/pods/kube-system_etcd-*/etcd/*.log""")
 
 
 def upgrade_kelson(cluster: Cluster) -> None:
@@ -95,11 +95,14 @@ def roll_back(cluster: Cluster) -> None:
     cluster.check_etcd()
 
 
-def roll_back_late(cluster: Cluster) -> None:
+def end_window(cluster: Cluster) -> None:
     cluster.follow("End the rollback window")
     for node in NODES:
         cluster.wait(node, "! test -e /var/lib/etcd/member/rollback-window")
     cluster.check_data()
+
+
+def roll_back_late(cluster: Cluster) -> None:
     cluster.follow("After the rollback window")
     cluster.check_etcd()
 
@@ -194,20 +197,24 @@ def restore(cluster: Cluster) -> None:
 
 # Each story begins on empty machines, and each of its steps needs the cluster that the earlier steps have left.
 STORIES: dict[str, list[Step]] = {
-    "install": [
+    "migration": [
         set_up,
-        new_cluster,
-        add_nodes,
+        etcd_cluster,
+        migrate,
         backups,
         memory,
-        upgrade_kubernetes,
+        lost_node,
+        roll_back,
+        migrate,
+        end_window,
         lost_member,
         deleted_objects,
-        full_store,
-        upgrade_kelson,
         quorum_loss,
         restore,
-        downgrade_kelson,
+        full_store,
+        upgrade_kelson,
+        upgrade_kubernetes,
+        roll_back_late,
     ],
-    "migration": [set_up, etcd_cluster, migrate, backups, lost_node, roll_back, migrate, roll_back_late],
+    "install": [set_up, new_cluster, add_nodes, backups, upgrade_kelson, downgrade_kelson],
 }
