@@ -72,6 +72,14 @@ def downgrade_kelson(cluster: Cluster) -> None:
 
 
 def upgrade_kubernetes(cluster: Cluster) -> None:
+    # kubeadm's checks demand the objects of CoreDNS, although the add-on is disabled.
+    image = "$(kubeadm config images list --kubernetes-version $(kubeadm version -o short) | grep coredns)"
+    for creation in (
+        "configmap coredns --from-literal Corefile=.:53",
+        f"deployment coredns --replicas 0 --image {image}",
+    ):
+        cluster.run("cp1", f"kubectl -n kube-system create {creation} --dry-run=client -o yaml | kubectl apply -f -")
+    cluster.run("cp1", "kubectl -n kube-system label deployment coredns k8s-app=kube-dns")
     # kubeadm skips a manifest that it would not change. The loss of this edit proves that it has replaced the manifest.
     edit_manifests(cluster, "--max-txn-ops=129")
     cluster.follow("Upgrade Kubernetes")
@@ -82,6 +90,8 @@ def upgrade_kubernetes(cluster: Cluster) -> None:
 
 def edit_manifests(cluster: Cluster, flag: str) -> None:
     """Restarts all members at once with another flag, which lasts until the manifests are generated again."""
+    if all(cluster.attempt(node, f"grep -qe {flag} /proc/$(member_pid)/cmdline").returncode == 0 for node in NODES):
+        return
     for node in NODES:
         cluster.run(node, f"stop_member && sed -i 's/^    - etcd$/&\\n    - {flag}/' /etc/kubernetes/etcd.yaml")
     for node in NODES:
