@@ -25,7 +25,7 @@ jobs:
           - part: packages promises crates
           - part: members shim etcd
           - part: simulation soak faults doctor clients
-          - part: kube kube-integration kube-migration kube-failover kube-undelete status-page
+          - part: kube kube-integration kube-migration kube-failover kube-undelete status-page kubeadm
           - part: migrations upgrade operator
           - part: mutants fuzzers failpoints benches
     steps:

@@ -17,7 +17,7 @@ use crate::{faults, guarantees, kube, mutants, versions};
 /// A name, and the test.
 type NightlyStep = (&'static str, fn(&Scope) -> Result<(), String>);
 
-pub(super) const STEPS: [NightlyStep; 24] = [
+pub(super) const STEPS: [NightlyStep; 25] = [
     ("packages", |_| dist::run(Default::default())),
     ("promises", promises),
     ("crates", crates),
@@ -38,6 +38,7 @@ pub(super) const STEPS: [NightlyStep; 24] = [
         kube::with_controllers(&shipped()?, "TestUndelete|TestFloods")
     }),
     ("status-page", |_| kube::test(&build_fast(&[])?, "TestStatusPage")),
+    ("kubeadm", |_| kubeadm()),
     ("migrations", |_| versions::migrations(&shipped()?, &[])),
     ("upgrade", |_| faults::upgrade(None)),
     ("operator", operations),
@@ -201,4 +202,13 @@ fn failpoints() -> Result<(), String> {
 fn benches() -> Result<(), String> {
     let words = ["test", "--locked", "--profile=fast", "--package=kelson-benches", "--benches"];
     run_command(cargo().args(words))
+}
+
+/// Runs the commands of docs/KUBEADM.md.
+fn kubeadm() -> Result<(), String> {
+    peers::ensure_with_packages()?;
+    let bin = peers::ensure()?;
+    let mut guide = Command::new(root().join("tests/kubeadm/run.py"));
+    guide.env("KELSON_BIN", shipped()?).env("KUBE_BIN", peers::ensure_server_package()?);
+    run_command(guide.env("ETCD_BIN", bin.join("etcd-3.6")).env("WEED_BIN", bin.join("weed")))
 }
