@@ -3,7 +3,7 @@
 //!
 //! A writer thread takes deltas (the changes of each log entry) from a queue, and writes each delta
 //! only after its entry is durable in the log. A checkpoint then makes rows, tables and the applied
-//! position durable in one flush. Old rows are read through a second database handle, and rows that
+//! position durable in one flush. Old rows are read through separate database handles, and rows that
 //! are still queued are read from memory.
 //!
 //! The first error or panic of the database ends the process. Nothing is retried: after a failed
@@ -14,10 +14,10 @@ mod footprint;
 mod moves;
 mod queue;
 mod reads;
+mod rows;
 mod writer;
 
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -25,16 +25,14 @@ use std::sync::mpsc::sync_channel;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::sync::watch;
 
 use crate::backend::disk_space::volume_bytes;
+use crate::backend::engine::Backend;
 use crate::backend::engine::watchdog::{CALL_MAX, Watchdog, wait_out_disk_stall};
-use crate::backend::engine::{Backend, Values};
 use crate::backend::generation::{self, StateDir};
 use crate::backend::keys::{Tables, Tally};
-use crate::backend::measured::MeasuredRow;
 use crate::backend::pointer::INLINE_MAX;
 use crate::backend::rewrite::DefragmentError;
 use crate::base::blocking::blocking;
@@ -46,7 +44,6 @@ use footprint::Footprint;
 pub(crate) use moves::Moves;
 use queue::{
     CompactionSlice, GATHER_BYTES, HeldRows, Queue, RewriteRequest, TablesRequest, cost, disk_cost,
-    row_cost,
 };
 use reads::ReadHandles;
 pub(crate) use reads::{READ_HANDLES, SCAN_BYTES, SCAN_ROWS};
@@ -315,96 +312,6 @@ impl Persister {
         });
         queue.is_idle = false;
         self.shared.work.notify_one();
-    }
-
-    /// Reads the rows with these keys from the queue or from disk. The result is `None` for a row
-    /// that does not exist. With `Values::Skip`, any row may be returned without its value. This
-    /// call blocks.
-    ///
-    /// # Errors
-    /// The persister was shut down.
-    pub(crate) fn get(
-        &self,
-        keys: &[RevisionKey],
-        values: Values,
-    ) -> Result<Vec<Option<Bytes>>, Fatal> {
-        let mut found: Vec<_> = {
-            let rows = self.shared.queued_rows.read();
-            let row = |key| rows.binary_search_by_key(key, |row| row.key).ok().map(|at| &rows[at]);
-            keys.iter().map(|key| row(key).map(|row| row.kv.clone())).collect()
-        };
-        let missing = keys.iter().copied().zip(&mut found).filter(|(_, row)| row.is_none());
-        self.shared.reads.fill(missing.collect(), values)?;
-        Ok(found)
-    }
-
-    /// Reads rows in revision order, starting at `from` and including queued ones. Returns at least
-    /// one row if there is any, and stops at either limit. An empty result means that there are no
-    /// more rows. Blocks.
-    ///
-    /// # Errors
-    /// The persister was shut down.
-    pub(crate) fn scan(
-        &self,
-        from: RevisionKey,
-        limit_rows: usize,
-        limit_bytes: usize,
-    ) -> Result<Vec<Row>, Fatal> {
-        let rows = limit_rows;
-        let bytes = limit_bytes;
-        let values = Values::Read;
-        Ok(self.scan_with(Scan { from, rows, bytes, values, wants_compressed: false })?.0)
-    }
-
-    /// Like [`Self::scan`], but with the options in `scan`. With `Values::Skip`, any row may be
-    /// returned without its value.
-    pub(crate) fn scan_with(&self, scan: Scan) -> Result<Scanned, Fatal> {
-        let Scan { from, rows: limit_rows, bytes: limit_bytes, .. } = scan;
-        // Read the queue before the database. A row leaves the queue only after it is in the
-        // database, so this order cannot miss a row.
-        let mut queued = Vec::new();
-        let mut bytes = 0;
-        {
-            let rows = self.shared.queued_rows.read();
-            let first = rows.partition_point(|row| row.key < from);
-            for row in rows.range(first..).take(limit_rows.max(1)) {
-                bytes += row_cost(row);
-                queued.push(row.clone());
-                if bytes >= limit_bytes {
-                    break;
-                }
-            }
-        }
-        Ok(reads::merge(self.shared.reads.scan(scan)?, queued, limit_rows.max(1), limit_bytes))
-    }
-
-    /// Returns one step of the rows at the start of `range`, possibly without their values. The result
-    /// is empty only if the range has no rows. With `Values::Check`, all stored values are verified.
-    pub(crate) fn measure(
-        &self,
-        range: Range<RevisionKey>,
-        values: Values,
-    ) -> Result<Vec<MeasuredRow>, Fatal> {
-        // As in `scan_with`, the queue is read before the database.
-        let queued = {
-            let rows = self.shared.queued_rows.read();
-            let first = rows.partition_point(|row| row.key < range.start);
-            let within = rows.range(first..).take_while(|row| row.key < range.end);
-            Vec::from_iter(within.take(SCAN_ROWS).cloned())
-        };
-        // Rows are written in order, so no queued row is missing among the stored rows.
-        let stored = self.shared.reads.measure(range, values)?;
-        Ok(if stored.is_empty() { queued.into_iter().map(Into::into).collect() } else { stored })
-    }
-
-    /// Returns the revision key of the first row in `range`.
-    pub(crate) fn first_row(
-        &self,
-        range: Range<RevisionKey>,
-    ) -> Result<Option<RevisionKey>, Fatal> {
-        let values = Values::Skip;
-        let scan = Scan { from: range.start, rows: 1, bytes: 1, values, wants_compressed: false };
-        Ok(self.scan_with(scan)?.0.first().map(|row| row.key).filter(|key| *key < range.end))
     }
 
     /// Returns an upper bound on the revisions whose rows may have their values in the value files.

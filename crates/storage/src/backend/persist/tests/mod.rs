@@ -6,10 +6,12 @@ mod compaction;
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use kelson_api::etcdserverpb::AlarmMember;
 use kelson_testkit::eventually;
 
 use super::*;
+use crate::backend::engine::Values;
 use crate::backend::engine::faulty::{BackendCall, DurableImage, FaultyBackend};
 use crate::backend::engine::sled::open_waiting_for_lock;
 use crate::backend::keys;
