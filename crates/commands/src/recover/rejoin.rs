@@ -81,9 +81,13 @@ async fn old_member(
     cluster: &mut ClientPort,
 ) -> Result<Option<OldMember>, Failure> {
     let (cluster_id, members) = cluster.members().await?;
+    let has_served = |row: &Member| !row.client_ur_ls.is_empty();
+    // An emptied member may have bootstrapped another cluster, and been fenced before it served.
+    let is_unused = survey.is_lost && survey.own().is_some_and(|own| !has_served(own));
+    let identity = survey.identity.filter(|own| own.cluster_id == cluster_id || !is_unused);
     // The row that this directory claims, but cannot fill.
     let mut lost = None;
-    if let Some(own) = survey.identity {
+    if let Some(own) = identity {
         if own.cluster_id != cluster_id {
             return Err(Failure::error(format!(
                 "{dir} belongs to cluster {:x}, but {} to {cluster_id:x}",
@@ -93,7 +97,6 @@ async fn old_member(
         }
         let row = members.iter().find(|member| member.id == own.member_id);
         let is_empty = survey.last.is_some_and(|last| last.term == 0);
-        let has_served = |row: &Member| !row.client_ur_ls.is_empty();
         // A directory that has served where its member never has is from before a restore.
         let is_former = survey.own().is_some_and(has_served);
         lost =
@@ -120,7 +123,7 @@ async fn old_member(
     }
     let peer_urls = peer_urls(flags, dir, lost.or(survey.own()))?;
     eprintln!("adding {} to cluster {cluster_id:x}", peer_urls.join(","));
-    let id = survey.identity.map(|own| own.member_id);
+    let id = identity.map(|own| own.member_id);
     let old = OldMember { id, peer_urls, may_have_moved: true };
     if flags.is_on("dry-run") {
         return old.row_in(&members, cluster).await.map(|_| None);

@@ -373,6 +373,7 @@ impl EtcdPeers {
     ) -> Result<Arc<EtcdLink>, Refusal> {
         let refused = |text: &str| (StatusCode::PRECONDITION_FAILED, text.to_owned());
         if id_in(headers, CLUSTER_ID) != Some(self.local.identity.cluster_id) {
+            id_in(headers, SENDER).inspect(|from| self.local.peers.note_other_cluster(*from));
             return Err(refused("cluster ID mismatch"));
         }
         if !is_supported(headers) {

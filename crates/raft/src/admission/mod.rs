@@ -72,6 +72,11 @@ pub(crate) enum Evidence {
     /// A removal notice whose sender was recovered into a cluster of its own, while this member
     /// still belongs to a cluster with a quorum.
     RemovalByMinority,
+    /// A request from a member of another cluster, which expects one of its own members at this
+    /// member's address. `is_first_start` is true if this process found the data directory empty.
+    OtherCluster {
+        is_first_start: bool,
+    },
     /// This member's log lacks an entry, although the member acknowledged that entry while it used
     /// the same data directory.
     LostEntries,
@@ -120,6 +125,16 @@ impl Admission {
                 Verdict::Refuse
             }
             (_, Evidence::Removal(_)) => Verdict::Serve,
+            // The flags of a member that joined later may list only that member, as kubeadm writes
+            // them. If such a member is emptied, it bootstraps a cluster with another id.
+            (_, Evidence::OtherCluster { is_first_start: true })
+                if own.is_sole_voter
+                    && !own.has_served
+                    && own.incarnation == Some(Incarnation::FOUNDED) =>
+            {
+                Verdict::Fenced(Fence::Emptied)
+            }
+            (_, Evidence::OtherCluster { .. }) => Verdict::Refuse,
             (_, Evidence::LostEntries) => Verdict::Fenced(Fence::Reverted),
             (_, Evidence::Contradiction { has_other_leader: true }) => Verdict::Refuse,
             (_, Evidence::Contradiction { .. }) => Verdict::Fenced(Fence::Diverged),

@@ -115,6 +115,13 @@ impl Peers {
         Err(Status::failed_precondition(error.to_string()))
     }
 
+    /// Applies the admission rule to a request that member `from` of another cluster has sent to
+    /// this member's address. The caller refuses the request in any case.
+    pub fn note_other_cluster(&self, from: u64) {
+        let is_first_start = self.inner.directory.was_empty_at_start;
+        drop(self.admit(from, Evidence::OtherCluster { is_first_start }));
+    }
+
     pub(super) fn admit_request(&self, id: u64, metadata: &MetadataMap) -> Result<(), Status> {
         let claim = match metadata.get(KNOWN_STORAGE) {
             Some(known) if *known == hex(&self.inner.directory.uuid) => Record::SameDirectory,

@@ -272,6 +272,7 @@ impl Peers {
             refusal
         };
         if cluster != cluster_id {
+            self.note_other_cluster(from);
             return Err(misdialed(format!(
                 "cluster ID mismatch: member {from:x} belongs to cluster {cluster:x}, this one to \
                  {cluster_id:x}"

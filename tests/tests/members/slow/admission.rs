@@ -160,6 +160,50 @@ fn an_emptied_first_member_serves_nothing_beside_its_cluster_even_after_it_was_r
     }
 }
 
+/// kubeadm writes such flags when it generates a manifest again.
+#[test]
+fn an_emptied_member_whose_flags_list_only_itself_serves_nothing_until_it_rejoins() {
+    // A sole founder listens for three heartbeats.
+    let mut cluster = start::cluster(3, &["--heartbeat-interval=500", "--election-timeout=2500"]);
+    let [victim, other] = followers_of(run(cluster.leader()));
+    ctl(&cluster, other, "put old 1");
+    let id = status(&cluster, victim, "MemberID");
+    let alone = [format!("--initial-cluster=m{victim}={}", cluster.peer_url(victim))];
+    wipe(&mut cluster, victim);
+    fs::write(cluster.log_path(victim), "").expect("emptied");
+    cluster.spawn_with(victim, &alone);
+    eventually("the start ends", || {
+        ["been bootstrapped", "ready to serve"].iter().any(|it| cluster.log(victim).contains(it))
+    });
+    assert!(!cluster.log(victim).contains("ready to serve client requests"));
+    ends_with(&mut cluster, victim, "already been bootstrapped");
+    // The fence holds although no member calls this address any more.
+    ctl(&cluster, other, &format!("member remove {id:x}"));
+    cluster.spawn_with(victim, &alone);
+    ends_with(&mut cluster, victim, "already been bootstrapped");
+    let dir = cluster.data_dir(victim);
+    let rejoin =
+        format!("recover --data-dir={} --rejoin={}", dir.display(), cluster.endpoint(other));
+    eventually("the member rejoins", || command(&rejoin).result());
+    cluster.spawn_with(victim, &alone);
+    assert_eq!(ctl(&cluster, victim, "get old"), "old\n1\n");
+}
+
+#[test]
+fn a_sole_member_with_data_is_not_fenced_by_another_cluster() {
+    let mut cluster = start::cluster(3, &[]);
+    (0..3).for_each(|member| cluster.kill(member));
+    wipe(&mut cluster, 0);
+    cluster.spawn_with(0, &[format!("--initial-cluster=m0={}", cluster.peer_url(0))]);
+    ctl(&cluster, 0, "put alone 1");
+    [1, 2].into_iter().for_each(|member| cluster.spawn(member));
+    ctl(&cluster, 1, "put old 1");
+    cluster.wait_for_log(1, "cluster ID mismatch");
+    cluster.kill(0);
+    cluster.spawn(0);
+    assert_eq!(ctl(&cluster, 0, "get alone"), "alone\n1\n");
+}
+
 #[test]
 fn an_interrupted_recovery_serves_nothing_until_it_is_repeated() {
     let mut cluster = start::cluster(3, &[]);
