@@ -22,6 +22,13 @@ pub struct Said {
 }
 
 impl Said {
+    /// Runs a command to completion.
+    pub fn of(command: &mut Command) -> Self {
+        let done = command.output().unwrap_or_else(|error| panic!("start {command:?}: {error}"));
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        Self { code: done.status.code(), out: text(&done.stdout), err: text(&done.stderr) }
+    }
+
     /// Asserts that the binary succeeded and returns its standard output.
     pub fn ok(self) -> String {
         assert_eq!(self.code, Some(0), "{self:?}");
@@ -51,11 +58,7 @@ pub fn peer(name: &str) -> PathBuf {
 
 /// Runs a binary to completion.
 pub fn run<S: AsRef<OsStr>>(binary: &Path, arguments: impl IntoIterator<Item = S>) -> Said {
-    let mut command = Command::new(binary);
-    let done = command.args(arguments).output();
-    let done = done.unwrap_or_else(|error| panic!("start {}: {error}", binary.display()));
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Said { code: done.status.code(), out: text(&done.stdout), err: text(&done.stderr) }
+    Said::of(Command::new(binary).args(arguments))
 }
 
 /// Runs the binary under test to completion.

@@ -14,9 +14,15 @@ use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
 pub(crate) const FLAG: &str = "member-config";
 
-/// The value of the flag's variable.
-pub(crate) static VARIABLE: LazyLock<Option<String>> =
-    LazyLock::new(|| std::env::var("KELSON_MEMBER_CONFIG").ok().filter(|path| !path.is_empty()));
+/// The value of the flag's variable, unless the command line has the flag. clap parses the default
+/// of a global flag also if a subcommand is given the flag, and would fail on an unreadable file.
+pub(crate) static VARIABLE: LazyLock<Option<String>> = LazyLock::new(|| {
+    let is_given = std::env::args_os().take_while(|word| word != "--").any(|word| {
+        let flag = word.to_str().and_then(|word| word.strip_prefix("--")?.split('=').next());
+        flag == Some(FLAG)
+    });
+    std::env::var("KELSON_MEMBER_CONFIG").ok().filter(|path| !path.is_empty() && !is_given)
+});
 
 pub(crate) fn flag() -> Arg {
     Arg::new(FLAG)

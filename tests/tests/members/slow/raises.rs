@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
+use std::process::Command;
 
 use kelson_testkit::cluster::{CALM, Cluster};
 use kelson_testkit::eventually;
@@ -10,7 +11,7 @@ use kelson_tests::binaries::kelson_binary;
 use kelson_tests::metrics::metrics_at;
 use kelson_tests::start;
 use kelson_tests::tools::{
-    assert_contains, files_below, kelson, kelson_at, peer, restore_member, temp_dir,
+    Said, assert_contains, files_below, kelson, kelson_at, peer, restore_member, temp_dir,
 };
 
 use crate::nightly::changes::{backup, has_backup, put, saved};
@@ -168,8 +169,11 @@ async fn the_file_of_a_member_is_enough_for_its_commands() {
         pod + &each(|flag, value| format!("    - --{flag}={value}\n")),
     ];
     let path = dir.path().join("settings");
+    // The flag takes precedence, so the file of the variable is not read.
     let with_file = |line: &str| {
-        kelson(line.split(' ').chain(["--member-config", &path.display().to_string()]))
+        let mut command = Command::new(kelson_binary());
+        command.env("KELSON_MEMBER_CONFIG", dir.path().join("missing"));
+        Said::of(command.args(line.split(' ')).arg("--member-config").arg(&path))
     };
     for (round, text) in files.iter().enumerate() {
         fs::write(&path, text).expect("writes");
