@@ -129,7 +129,8 @@ impl Keys {
     }
 
     /// Whether the file has no secret for what it encrypts.
-    pub(super) fn is_public(&self) -> bool {
+    #[must_use]
+    pub fn is_public(&self) -> bool {
         !self.opens(&self.prints())
     }
 

@@ -58,7 +58,7 @@ fn carry_out(matches: &ArgMatches) -> Result<(), Box<dyn Error>> {
     let time = matches.get_one("to-time").map(|it| Until::Time(*it));
     let until = revision.or(time).unwrap_or(Until::Latest);
     let work_dir = sources::work_dir(matches);
-    let source = match backup::setting(matches, "from") {
+    let source = match sources::chosen(matches) {
         // The list goes back to its point.
         Some(from) if names.is_empty() => {
             Source::named(&from, Until::Latest, Some(&live), matches, &runtime)?

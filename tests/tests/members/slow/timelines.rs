@@ -18,7 +18,8 @@ use crate::nightly::changes::{
 };
 
 /// The public key of the first of [`KEYS`].
-const PUBLIC_KEY: &str = "age1xj62e50deqexhsknt49ap7km420y0hd6wc0d9d74rl55c3pu6dhs7dck7l";
+pub(crate) const PUBLIC_KEY: &str =
+    "age1xj62e50deqexhsknt49ap7km420y0hd6wc0d9d74rl55c3pu6dhs7dck7l";
 
 /// The flags for a backup each hour.
 pub(crate) fn hourly(repo: &Path) -> Vec<String> {

@@ -11,8 +11,9 @@ use kelson_tests::tools::{Said, kelson, run, temp_dir};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::nightly::backup::KEYS;
 use crate::nightly::changes::{backup, has_backup};
-use crate::slow::timelines::hourly;
+use crate::slow::timelines::{PUBLIC_KEY, hourly};
 
 const SHOP: &str = "--before-delete=/registry/namespaces/shop";
 const STOPPED: &str = "--controllers-stopped";
@@ -286,6 +287,28 @@ fn each_source_gives_the_same_plan_and_lists_the_deletion() {
     *bytes.last_mut().expect("a digest") ^= 1;
     std::fs::write(file, bytes).expect("writes");
     assert!(store.undo(&["ns/shop", &snapshot]).failure(1).contains("is damaged"));
+}
+
+#[test]
+fn without_the_secret_key_of_the_backups_the_default_source_is_the_history() {
+    let files = temp_dir();
+    let [public, secret, settings] =
+        ["public", "secret", "settings"].map(|name| files.path().join(name).display().to_string());
+    std::fs::write(&public, PUBLIC_KEY).expect("writes");
+    std::fs::write(&secret, KEYS[0]).expect("writes");
+    let store = Store::start(&[&format!("--backup-key-file={public}")]);
+    let text = format!("backup-to: {}\nbackup-key-file: {public}\n", store.repo.path().display());
+    std::fs::write(&settings, text).expect("writes");
+    store.deploy();
+    store.delete_shop(&WEB);
+    let undo =
+        |words: &[&str]| store.undo(&[&["ns/shop", "--member-config", &settings], words].concat());
+    has_all(&undo(&[&store.repository_flag()]).failure(1), &["--backup-key-file"]);
+    let planned = undo(&["--dry-run", "--backup-key-file", &secret]);
+    assert!(planned.code == Some(0) && planned.err.contains("of the backups"), "{planned:?}");
+    let done = undo(&[]);
+    assert!(done.code == Some(0) && done.err.contains("of the store's history"), "{done:?}");
+    assert_eq!(store.exist(WEB), [true, true, false]);
 }
 
 #[test]

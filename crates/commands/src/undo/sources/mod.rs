@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Command};
 use kelson_backup::changes::{Catalog, RecoveryPointError};
-use kelson_backup::{Repository, RestorePlan, RestoreTarget, Until};
+use kelson_backup::{Keys, Repository, RestorePlan, RestoreTarget, Until};
 use kelson_storage::Position;
 use tokio::runtime::Runtime;
 
@@ -54,6 +54,21 @@ pub(crate) struct Backups {
 
 pub(crate) fn work_dir(matches: &ArgMatches) -> PathBuf {
     matches.get_one::<String>("work-dir").map_or_else(std::env::temp_dir, PathBuf::from)
+}
+
+/// The snapshot or the repository that `kelson undo` reads; `None` for the store's history. The
+/// member's repository is the default only if its key file can decrypt the backups.
+pub(super) fn chosen(matches: &ArgMatches) -> Option<String> {
+    let from = backup::setting(matches, "from")?;
+    let keys = backup::setting(matches, "backup-key-file").and_then(|path| Keys::read(&path).ok());
+    if !matches.contains_id("from") && keys.is_some_and(|keys| keys.is_public()) {
+        eprintln!(
+            "Reading the store's history. To read the backups instead, give their secret key with \
+             --backup-key-file."
+        );
+        return None;
+    }
+    Some(from)
 }
 
 impl Source {
