@@ -1,6 +1,8 @@
 //! Finds the changes that are missing between two backups, including where one timeline follows
 //! another.
 
+use std::fmt;
+
 use super::catalog::{Catalog, ListedTimeline};
 use crate::repository::Backup;
 
@@ -15,6 +17,22 @@ pub struct Gap<'a> {
     pub until: i64,
     /// The last backup before it; `None` at the beginning of a timeline.
     pub(crate) base: Option<&'a Backup>,
+}
+
+/// Says where the gap is. Leases, users and roles change without a new revision, so a gap can lie
+/// within one revision.
+impl fmt::Display for Gap<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { after, until, .. } = self;
+        if after == until {
+            write!(
+                out,
+                "at revision {after}, before the backup of that revision (only leases, users and roles)"
+            )
+        } else {
+            write!(out, "after revision {after}, before the backup of revision {until}")
+        }
+    }
 }
 
 impl Catalog {

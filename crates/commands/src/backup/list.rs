@@ -50,9 +50,9 @@ pub(super) fn list(repository: &Repository, wants_json: bool) -> Result<String, 
 const NEEDS_SECRET: &str =
     "The recovery points of encrypted backups need the secret key: give it with --backup-key-file";
 
-fn gap_line(Gap { timeline, after, until, .. }: &Gap<'_>, has_several: bool) -> String {
-    let timeline = if has_several { format!(", timeline {timeline}") } else { String::new() };
-    format!("after revision {after}, before the backup of revision {until}{timeline}\n")
+fn gap_line(gap: &Gap<'_>, has_several: bool) -> String {
+    let timeline = if has_several { format!(", timeline {}", gap.timeline) } else { String::new() };
+    format!("{gap}{timeline}\n")
 }
 
 fn is_verified(backup: &Backup) -> bool {

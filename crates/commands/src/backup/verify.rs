@@ -97,11 +97,6 @@ fn check(
         verdict.warnings.extend(found.problem.as_ref().map(unusable));
     }
     let gaps = catalog.gaps().into_iter().filter(|gap| gap.timeline == backup.history);
-    verdict.warnings.extend(gaps.map(|gap| {
-        format!(
-            "the changes after revision {} and before the backup of revision {} are missing",
-            gap.after, gap.until
-        )
-    }));
+    verdict.warnings.extend(gaps.map(|gap| format!("changes are missing {gap}")));
     Ok(())
 }
