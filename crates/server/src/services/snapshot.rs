@@ -18,8 +18,9 @@ use crate::clients::blocking::BlockingPool;
 use crate::clients::budget::Use;
 use crate::clients::job::Job;
 
-/// Bytes in every chunk but the last. The size is etcd's; tools depend only on the whole file.
-const CHUNK_BYTES: usize = 32 * 1024;
+/// Bytes in every chunk but the last. etcd sends 32 KiB, but tools depend only on the whole file. A
+/// message must stay within 32 KiB, or grpc-go takes a buffer of 1 MiB for it, and clears all of it.
+const CHUNK_BYTES: usize = 32 * 1024 - 512;
 /// Number of chunks that are read in one step. The next step is read while these chunks are sent.
 const STEP_CHUNKS: usize = 32;
 /// Approximate memory use of a snapshot while it is being sent.
@@ -148,6 +149,7 @@ fn messages(
 
 #[cfg(test)]
 mod tests {
+    use kelson_api::Message;
     use sha2::{Digest, Sha256};
 
     use super::*;
@@ -167,9 +169,10 @@ mod tests {
         let messages: Vec<SnapshotResponse> =
             messages.into_iter().collect::<Result<_, _>>().expect("no error");
         let sizes: Vec<usize> = messages.iter().map(|m| m.blob.len()).collect();
-        assert_eq!(sizes, [32_768, 32_768, 32_768, 1_696, 32]);
+        assert_eq!(sizes, [32_256, 32_256, 32_256, 3_232, 32]);
+        assert!(messages.iter().all(|m| m.encoded_len() <= 32 << 10));
         let left: Vec<u64> = messages.iter().map(|m| m.remaining_bytes).collect();
-        assert_eq!(left, [67_232, 34_464, 1_696, 0, 0]);
+        assert_eq!(left, [67_744, 35_488, 3_232, 0, 0]);
         assert!(messages.iter().all(|m| m.version == "3.7.0" && m.header.is_none()));
         let sent: Vec<u8> = messages[..4].iter().flat_map(|m| m.blob.to_vec()).collect();
         assert_eq!(sent, data);
@@ -178,7 +181,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_broken_snapshot_ends_without_a_digest() {
-        let half = || Ok(Bytes::from(vec![1; 32_768]));
+        let half = || Ok(Bytes::from(vec![1; CHUNK_BYTES]));
         let failed = collect(65_536, vec![half(), Err(io::Error::other("torn"))]).await;
         assert!(failed[0].is_ok() && failed[1].is_err() && failed.len() == 2);
         let short = collect(65_536, vec![half()]).await;
