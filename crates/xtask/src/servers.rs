@@ -54,19 +54,6 @@ pub(crate) fn rss_mib(pid: Option<u32>) -> u64 {
     status.and_then(|status| status.vmrss).unwrap_or(0) / 1024
 }
 
-/// The written bytes that Linux has charged to a process.
-pub(crate) fn charged_bytes(pid: Option<u32>) -> Option<u64> {
-    Some(process(pid)?.io().ok()?.write_bytes)
-}
-
-/// The bytes that the device under a directory has got from all processes; `None` if there is no device.
-pub(crate) fn device_bytes(dir: &Path) -> Option<u64> {
-    let device = fs::metadata(dir).ok()?.dev();
-    let wanted = (rustix::fs::major(device), rustix::fs::minor(device));
-    let mut disks = procfs::diskstats().ok()?.into_iter();
-    Some(disks.find(|it| (it.major as u32, it.minor as u32) == wanted)?.sectors_written * 512)
-}
-
 fn process(pid: Option<u32>) -> Option<Process> {
     Process::new(i32::try_from(pid?).ok()?).ok()
 }

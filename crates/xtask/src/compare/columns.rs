@@ -24,7 +24,7 @@ pub(super) fn print(
         let mut cells: Vec<_> = figures.iter().map(|figure| format!("{figure:.1}")).collect();
         if let [etcd, kelson] = figures[..] {
             let ratio = kelson / etcd;
-            let checked = figure(targets, name).and_then(|target| target.check(ratio, kelson));
+            let checked = figure(targets, name).and_then(|target| target.check(ratio));
             cells.push(if etcd > 0.0 { format!("{ratio:.2}") } else { String::new() });
             cells.push(
                 checked.map(|(text, verdict)| format!("{text}: {verdict}")).unwrap_or_default(),

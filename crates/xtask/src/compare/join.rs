@@ -17,9 +17,9 @@ use super::tls_client::Rows;
 use crate::servers;
 
 pub(super) const JOIN: &str = "a new member, s";
-pub(super) const SLOWDOWN: &str = "put p99 meanwhile, as a factor";
+const SLOWDOWN: &str = "put p99 meanwhile, as a factor";
 
-pub(super) const ROUNDS: usize = 3;
+const ROUNDS: usize = 3;
 /// Time between two puts, and how long they are measured without a join.
 const PUT_EVERY: Duration = Duration::from_millis(2);
 const PUTS_ALONE: Duration = Duration::from_secs(12);

@@ -7,25 +7,19 @@
 //! The load comes from `kelson bench`, and for two rows from etcd's `benchmark`. The command holds
 //! cargo's build locks, so that no build disturbs the measurement.
 
-mod clients;
 mod columns;
-mod everyday;
 mod failover;
 mod floods;
 mod join;
 mod kube;
 mod million;
 mod ordinary;
-mod overload;
-mod plots;
-mod pods;
+mod plot;
 mod replay;
 mod resume;
-mod scale;
 mod table;
 mod target;
 mod tls_client;
-mod window;
 mod work;
 
 use std::fs::File;
@@ -46,15 +40,9 @@ const KEYS: u64 = 100_000;
 type Measure = fn(&Options) -> Result<(), Box<dyn std::error::Error>>;
 
 /// The measurements that print tables of their own.
-const TABLES: [(&str, Measure); 12] = [
+const TABLES: [(&str, Measure); 6] = [
     (ordinary::NAME, ordinary::measure),
-    (scale::NAME, |options| Ok(scale::measure(options)?)),
-    (overload::NAME, overload::measure),
-    (clients::NAME, |options| Ok(clients::compare(options)?)),
     (kube::NAME, kube::measure),
-    (everyday::NAME, everyday::measure),
-    (window::NAME, window::measure),
-    (pods::NAME, pods::measure),
     (replay::NAME, replay::measure),
     (resume::NAME, resume::measure),
     (failover::NAME, failover::measure),
@@ -63,9 +51,7 @@ const TABLES: [(&str, Measure); 12] = [
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The works. `load` and `size` draw plots in target/compare, and `ordinary`, `scale`, `overload`, `clients`,
-    /// `kube`, `everyday`, `pods`, `resume`, `failover`, `floods`, `rollback-window` and `replay` print tables
-    /// of their own
+    /// The works. `ordinary`, `kube`, `replay`, `resume`, `failover` and `floods` print tables of their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,
     /// Rounds are repeated until the next one would not end within this time
@@ -74,19 +60,13 @@ pub(crate) struct Args {
     /// Length of one measurement
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Number of mixes for `clients`
-    #[arg(long, default_value_t = 12)]
-    seeds: u64,
-    /// The first of them
-    #[arg(long, default_value_t = 1)]
-    first_seed: u64,
-    /// Size of the Kubernetes cluster for `everyday`, `rollback-window` and `replay`
+    /// Size of the Kubernetes cluster for `replay`
     #[arg(long, default_value_t = 5000)]
     nodes: u64,
-    /// Number of members for `ordinary`, `rollback-window` and `replay`; `failover` has at least three
+    /// Number of members for `ordinary` and `replay`; `failover` has at least three
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     members: u8,
-    /// Gives `kube`, `everyday`, `pods`, `floods` and the `replay` to only one of the two
+    /// Gives `kube`, `resume`, `failover`, `floods` and the `replay` to only one of the two
     #[arg(long, value_parser = ["etcd", "Kelson"])]
     only: Option<String>,
     /// After the `replay`, looks for the largest Kubernetes cluster that each carries
@@ -114,7 +94,6 @@ struct Options {
     budget: Duration,
     /// Length of one measurement.
     seconds: u64,
-    seeds: std::ops::Range<u64>,
     nodes: u64,
     members: usize,
     only: Option<String>,
@@ -163,9 +142,6 @@ impl Cluster {
 pub(crate) fn run(args: Args) -> Result<(), String> {
     let options = Options::new(args)?;
     let _locks = build_locks()?;
-    for plot in options.names.iter().filter(|name| plots::NAMES.contains(&name.as_str())) {
-        plots::draw(plot, &options)?;
-    }
     for (_, measure) in TABLES.iter().filter(|(name, _)| options.names.iter().any(|it| it == name))
     {
         measure(&options).map_err(|error| error.to_string())?;
@@ -232,8 +208,6 @@ impl Options {
             names,
             minutes,
             seconds,
-            seeds,
-            first_seed,
             nodes,
             members,
             only,
@@ -252,7 +226,6 @@ impl Options {
             names,
             budget: Duration::from_secs(60 * minutes),
             seconds,
-            seeds: first_seed..first_seed + seeds,
             nodes,
             members: members.into(),
             only,
@@ -282,12 +255,7 @@ impl Options {
 }
 
 fn names_all() -> impl Iterator<Item = &'static str> {
-    WORKS
-        .iter()
-        .map(|work| work.name)
-        .chain([million::NAME])
-        .chain(TABLES.map(|(name, _)| name))
-        .chain(plots::NAMES)
+    WORKS.iter().map(|work| work.name).chain([million::NAME]).chain(TABLES.map(|(name, _)| name))
 }
 
 fn build_locks() -> Result<Vec<File>, String> {

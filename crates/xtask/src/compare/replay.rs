@@ -132,7 +132,7 @@ fn play(
     let times =
         options.replay.duration.as_ref().map_or(TIMES.to_owned(), |it| format!("--duration={it}"));
     let words = format!("kube --plot= --label={} --nodes={nodes} {times}", peer.name);
-    let result = TlsClient::of(&mut cluster)?.bench(options, None, &words)?;
+    let result = TlsClient::of(&mut cluster)?.bench(options, &words)?;
     let folder = root().join("target/compare");
     std::fs::create_dir_all(&folder)?;
     let file = folder.join(format!("replay-{}-{members}-{nodes}.json", peer.name));

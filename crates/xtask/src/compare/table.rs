@@ -108,7 +108,7 @@ impl Table {
             let ratio = median(&mut ratios);
             let lowest = ratios[0];
             let highest = ratios[ratios.len() - 1];
-            let (target, verdict) = target.check(ratio, kelson).unwrap_or_default();
+            let (target, verdict) = target.check(ratio).unwrap_or_default();
             text += &format!(
                 "| {title} | {} | {} | **{ratio:.3}** | {lowest:.2} to {highest:.2} | {target} | \
                  {verdict} |\n",

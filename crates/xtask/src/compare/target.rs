@@ -5,18 +5,15 @@ pub(super) enum Target {
     /// Bounds of the ratio of Kelson to etcd.
     AtMost(f64),
     AtLeast(f64),
-    /// A bound of Kelson's own figure.
-    KelsonAtMost(f64),
     None,
 }
 
 impl Target {
     /// The target in words, and whether it is met. A figure that is no number misses it.
-    pub(super) fn check(self, ratio: f64, kelson: f64) -> Option<(String, &'static str)> {
+    pub(super) fn check(self, ratio: f64) -> Option<(String, &'static str)> {
         let (text, is_met) = match self {
             Target::AtMost(most) => (format!("at most {most}"), ratio <= most),
             Target::AtLeast(least) => (format!("at least {least}"), ratio >= least),
-            Target::KelsonAtMost(most) => (format!("Kelson at most {most}"), kelson <= most),
             Target::None => return None,
         };
         Some((text, if is_met { "met" } else { "missed" }))
@@ -28,11 +25,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_target_bounds_its_own_figure() {
-        let targets = [Target::AtMost(2.0), Target::AtLeast(2.0), Target::KelsonAtMost(2.0)];
-        let verdicts = |ratio, own| targets.map(|it| it.check(ratio, own).expect("a target").1);
-        assert_eq!(verdicts(1.0, 3.0), ["met", "missed", "missed"]);
-        assert_eq!(verdicts(3.0, 1.0), ["missed", "met", "met"]);
-        assert_eq!(verdicts(f64::NAN, f64::NAN), ["missed"; 3]);
+    fn each_target_bounds_the_ratio() {
+        let targets = [Target::AtMost(2.0), Target::AtLeast(2.0)];
+        let verdicts = |ratio| targets.map(|it| it.check(ratio).expect("a target").1);
+        assert_eq!(verdicts(1.0), ["met", "missed"]);
+        assert_eq!(verdicts(3.0), ["missed", "met"]);
+        assert_eq!(verdicts(f64::NAN), ["missed"; 2]);
     }
 }

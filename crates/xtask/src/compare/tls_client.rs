@@ -38,19 +38,13 @@ impl TlsClient {
         Ok(TlsClient { endpoints, pids })
     }
 
-    /// Sends the load that `words` describe to one member, or to all.
-    pub(super) fn bench(
-        &self,
-        options: &Options,
-        member: Option<usize>,
-        words: &str,
-    ) -> Result<Value, String> {
-        let endpoints = member.map_or(&self.endpoints[..], |index| &self.endpoints[index..=index]);
+    /// Sends the load that `words` describe to all members.
+    pub(super) fn bench(&self, options: &Options, words: &str) -> Result<Value, String> {
         let output = Command::new(options.bench())
             .arg("bench")
             .args(words.split(' '))
             .arg("--write-out=json")
-            .arg(format!("--endpoints={}", endpoints.join(",")))
+            .arg(format!("--endpoints={}", self.endpoints.join(",")))
             .arg(format!("--cacert={}", certificate("ca.crt").display()))
             .arg(format!("--pids={}", self.pids.join(",")))
             .stderr(Stdio::inherit())

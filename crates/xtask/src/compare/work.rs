@@ -109,7 +109,7 @@ impl Work {
 }
 
 /// Runs `kelson bench` and returns its result.
-pub(super) fn light(
+fn light(
     client: &Path,
     cluster: &Cluster,
     load: (usize, usize),

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use self::fault::Fault;
-use super::{Options, Peer, columns, plots};
+use super::{Options, Peer, columns, plot};
 use crate::servers;
 
 /// Selects this measurement on the command line.
@@ -84,7 +84,7 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
             ));
         }
         columns::print(&name, &peers, &medians, &[]);
-        plots::plot(
+        plot::draw(
             &name,
             options,
             &points,
