@@ -215,7 +215,7 @@ fn install_python(check: &str) -> Result<Command, String> {
 }
 
 /// Creates a virtual environment with the pinned packages. It is recreated when the pins change.
-fn python_environment() -> Result<PathBuf, String> {
+pub(crate) fn python_environment() -> Result<PathBuf, String> {
     let dir = clients_target()?.join("python");
     let python = dir.join("bin/python");
     let pins = source("python").join("requirements.txt");

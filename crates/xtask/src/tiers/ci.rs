@@ -16,11 +16,12 @@ const NOT_COVERED: i32 = 2;
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let tests = |profile| run_command(&mut nextest::command(profile, &binaries::build_all()?)?);
-    let all: [Step; 9] = [
+    let all: [Step; 10] = [
         ("peers", &prepare),
         ("features", &lints::features),
         ("members", &|| with_go_in_background(|| tests("ci"))),
         ("go", &lints::go),
+        ("scripts", &lints::scripts),
         ("faults", &|| smoke_run(&binaries::build_all()?)),
         ("migration", &|| {
             peers::ensure_newest().and(peers::ensure_helm()).and_then(|()| tests("migration"))

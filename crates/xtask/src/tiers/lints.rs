@@ -6,10 +6,18 @@ use std::process::Command;
 
 use crate::binaries::{cargo, root, run_command};
 use crate::dist::git;
+use crate::interop;
 use crate::peers::{self, capture};
 
 /// Packages whose Go files all date from this commit or before are not vetted.
 const VETTED_AFTER: &str = "3f8217c6";
+/// The scripts that are checked. The others are older than the checks.
+const PYTHON: &str = "tests/kubeadm";
+const JAVASCRIPT: &str = "crates/server/src/diagnostics/status/dom.js";
+const JAVASCRIPT_CHECKS: [&str; 2] = [
+    "oxlint@1.101.0 --deny-warnings",
+    "--package=typescript@7.1.2 tsc --allowJs --checkJs --strict --noEmit",
+];
 
 /// Demands that the tests of each crate get the same features as those of the whole workspace.
 pub(super) fn features() -> Result<(), String> {
@@ -47,4 +55,14 @@ pub(super) fn go() -> Result<(), String> {
         .or_else(|_| git(&[&["ls-files"], &vetted[..]].concat()))?;
     let packages = BTreeSet::from_iter(new.lines().filter_map(|file| Path::new(file).parent()));
     packages.iter().try_for_each(|dir| run_command(peers::go("vet").current_dir(root().join(dir))))
+}
+
+/// Runs Ruff on the new Python files, and Oxlint and TypeScript's checker on the new JavaScript files.
+pub(super) fn scripts() -> Result<(), String> {
+    let mut ruff = Command::new(interop::python_environment()?);
+    run_command(ruff.args(["-m", "ruff", "check", "--no-cache", PYTHON]).current_dir(root()))?;
+    JAVASCRIPT_CHECKS.into_iter().try_for_each(|check| {
+        let mut npx = Command::new("npx");
+        run_command(npx.arg("--yes").args(check.split(' ')).arg(JAVASCRIPT).current_dir(root()))
+    })
 }

@@ -10,7 +10,7 @@
 export function element(tag, attributes, ...children) {
   const isDrawing = ["svg", "path", "line"].includes(tag);
   const made = isDrawing ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
-  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
+  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, String(value));
   made.append(...children);
   return made;
 }
@@ -21,9 +21,10 @@ export function element(tag, attributes, ...children) {
  * @returns {Map<string, Node>}
  */
 function byKey(nodes) {
+  /** @type {Map<string, number>} */
   const counts = new Map();
   return new Map([...nodes].map((node) => {
-    const name = `${node.nodeName} ${node.dataset?.key ?? ""}`;
+    const name = `${node.nodeName} ${node instanceof Element ? node.getAttribute("data-key") : ""}`;
     counts.set(name, (counts.get(name) ?? 0) + 1);
     return [`${counts.get(name)} ${name}`, node];
   }));
@@ -31,11 +32,11 @@ function byKey(nodes) {
 
 /**
  * @param {Node} node
- * @param {Node} wanted
+ * @param {Node} wanted a node with the same key
  */
 function updateNode(node, wanted) {
-  if (node instanceof Text) {
-    if (node.data !== wanted.data) node.data = wanted.data;
+  if (!(node instanceof Element && wanted instanceof Element)) {
+    if (node.nodeValue !== wanted.nodeValue) node.nodeValue = wanted.nodeValue;
     return;
   }
   for (const name of node.getAttributeNames()) {
@@ -45,7 +46,7 @@ function updateNode(node, wanted) {
     if (node.getAttribute(name) !== value) node.setAttribute(name, value);
   }
   // The tooltip function of a chart is not an attribute.
-  if (wanted.describe) node.describe = wanted.describe;
+  if ("describe" in wanted) Object.assign(node, { describe: wanted.describe });
   update(node, wanted.childNodes);
 }
 
@@ -58,7 +59,7 @@ function updateNode(node, wanted) {
 export function update(parent, children) {
   const [existing, wanted] = [byKey(parent.childNodes), byKey(children)];
   for (const [key, node] of existing) {
-    if (!wanted.has(key)) node.remove();
+    if (!wanted.has(key)) parent.removeChild(node);
   }
   let next = parent.firstChild;
   for (const [key, child] of wanted) {
