@@ -1,5 +1,5 @@
 # Turns on all that the chart renders, with a bucket.
-image: registry.example/kelson/etcd:0.4.0
+image: registry.example/kelson/etcd:0.5.0
 imagePullPolicy: Always
 imagePullSecrets: [registry]
 replicas: 5
