@@ -129,12 +129,14 @@ fn a_plot_has_a_line_for_each_result() {
 fn tls_and_users_work() {
     let port = free_port();
     let address = format!("https://127.0.0.1:{port}");
-    let urls = [
+    let flags = [
         "--auto-tls".to_owned(),
+        // A debug build needs seconds for a login at the default cost.
+        "--bcrypt-cost=4".to_owned(),
         format!("--listen-client-urls={address}"),
         format!("--advertise-client-urls={address}"),
     ];
-    let _server = process::start(&urls.each_ref().map(String::as_str));
+    let _server = process::start(&flags.each_ref().map(String::as_str));
     let ctl = |words: &str| {
         let mut command = process::command();
         command.arg("ctl").args(words.split_whitespace()).arg("--insecure-skip-tls-verify");
