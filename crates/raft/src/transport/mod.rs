@@ -9,4 +9,3 @@ pub(crate) mod heartbeats;
 pub(crate) mod network;
 pub(crate) mod peer_service;
 pub(crate) mod pipeline;
-mod replies;

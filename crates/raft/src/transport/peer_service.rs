@@ -42,7 +42,6 @@ use crate::storage::status;
 use crate::transport::forwarded::Forwarded;
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::pipeline::Pipeline;
-use crate::transport::replies::with_repeats_held;
 
 /// The pause between two checks of a log that is waiting for disk space.
 const WRITTEN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -138,7 +137,6 @@ impl PeerService {
                 Ok(wire::encode_append_result(&result))
             }
         });
-        let replies = with_repeats_held(replies, self.heartbeats.election_timeout / 10);
         self.peers.stream_reply(replies.boxed(), self.progress.last_index())
     }
 
