@@ -142,7 +142,7 @@ where
             let is_confirmed = self.note().await;
             let has_duty = is_on_duty(&self.state);
             if is_confirmed && !has_duty {
-                return self.hand_over(shipper).await;
+                return self.hand_over(shipper, request).await;
             }
             // Without a quorum, acknowledged changes are saved immediately and without a time index
             // entry, because there may never be another leader to save them.
@@ -175,11 +175,14 @@ where
     /// migrated or has installed a snapshot has no record of earlier lease and user changes. If
     /// that member starts saving from its current state, the second save here covers the changes up
     /// to that state.
-    async fn hand_over(&mut self, mut shipper: Shipper) -> Result<(), BackupError> {
+    async fn hand_over(
+        &mut self,
+        mut shipper: Shipper,
+        mut request: Option<oneshot::Sender<()>>,
+    ) -> Result<(), BackupError> {
         // The successor writes the time index from now on. If both members indexed the same second,
         // a restore to that second would be impossible.
         self.time_index = TimeIndex::default();
-        let mut request = None;
         for is_last in [false, true] {
             if self.late.is_some() || is_on_duty(&self.state) {
                 break;
@@ -191,7 +194,10 @@ where
             }
             let end = Instant::now() + if is_last { Duration::ZERO } else { HAND_OVER };
             while request.is_none() && Instant::now() < end && !is_on_duty(&self.state) {
-                request = tokio::time::timeout(self.tick, self.requests.recv()).await.ok();
+                match tokio::time::timeout(self.tick, self.requests.recv()).await {
+                    Ok(None) => break,
+                    received => request = received.ok().flatten(),
+                }
             }
         }
         Ok(())
