@@ -26,6 +26,7 @@ mod slow {
     mod skip_damaged;
     mod space;
     pub(crate) mod successors;
+    mod task_limit;
     pub(crate) mod timelines;
     mod undelete;
     mod wording;

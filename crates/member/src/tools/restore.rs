@@ -188,14 +188,16 @@ pub fn restore<Findings>(
         };
         Ok((import_restored(&database, target.dir()?, &plan, progress)?, revisions))
     };
-    let (checked, imported) = std::thread::scope(|threads| {
-        let hashing = (!request.skip_hash_check).then(|| threads.spawn(|| check(&snapshot)));
+    let (imported, revisions) = std::thread::scope(|threads| {
+        let hash = || std::thread::Builder::new().spawn_scoped(threads, || check(&snapshot));
+        let hashing = (!request.skip_hash_check).then(hash).transpose();
+        let hashing =
+            hashing.map_err(|it| OpenError::io("start a thread to hash", &snapshot, it))?;
         let imported = import();
-        (hashing.map(|thread| thread.join().expect("hashing does not panic")), imported)
-    });
-    // A wrong digest explains any other error.
-    checked.transpose()?;
-    let (imported, revisions) = imported?;
+        // A wrong digest explains any other error.
+        hashing.map_or(Ok(()), |thread| thread.join().expect("hashing does not panic"))?;
+        imported
+    })?;
     if let Revisions::RaiseAbove(floor) = revisions {
         PendingRaise { after: applied.index, floor }.write(target.dir()?.member_dir())?;
     }

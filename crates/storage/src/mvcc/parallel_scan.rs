@@ -52,12 +52,19 @@ pub(super) fn scan<E: From<Fatal>>(
         let (queues, spans) = sync_channel(threads);
         for queues in std::iter::repeat_n(queues, threads) {
             let thread = std::thread::Builder::new().name("state-scan".into());
-            let started =
+            let _may_exceed_task_limit =
                 thread.spawn_scoped(scope, move || while scan.next_span(&queues).is_some() {});
-            started.map_err(|error| Fatal(format!("cannot start a thread: {error}")))?;
         }
         spans.into_iter().flatten().try_for_each(|step| each(step?))
-    })
+    })?;
+    // Rows are left only if the system has refused every thread.
+    let mut rest = scan.unclaimed.lock().clone();
+    loop {
+        let rows = persister.measure(rest.clone(), values)?;
+        let Some(next) = after(&rows) else { return Ok(()) };
+        rest.start = next;
+        each(rows)?;
+    }
 }
 
 impl ParallelScan<'_> {
