@@ -81,10 +81,8 @@ async fn old_member(
     cluster: &mut ClientPort,
 ) -> Result<Option<OldMember>, Failure> {
     let (cluster_id, members) = cluster.members().await?;
-    let has_served = |row: &Member| !row.client_ur_ls.is_empty();
-    // An emptied member may have bootstrapped another cluster, and been fenced before it served.
-    let is_unused = survey.is_lost && survey.own().is_some_and(|own| !has_served(own));
-    let identity = survey.identity.filter(|own| own.cluster_id == cluster_id || !is_unused);
+    // An emptied member may have bootstrapped a cluster with another id.
+    let identity = survey.identity.filter(|own| own.cluster_id == cluster_id || !survey.is_unused);
     // The row that this directory claims, but cannot fill.
     let mut lost = None;
     if let Some(own) = identity {
@@ -97,6 +95,7 @@ async fn old_member(
         }
         let row = members.iter().find(|member| member.id == own.member_id);
         let is_empty = survey.last.is_some_and(|last| last.term == 0);
+        let has_served = |row: &Member| !row.client_ur_ls.is_empty();
         // A directory that has served where its member never has is from before a restore.
         let is_former = survey.own().is_some_and(has_served);
         lost =

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kelson_api::etcdserverpb::Member;
 use kelson_api::peer::DescribeReply;
 use kelson_migration::describe;
-use kelson_raft::internals::{DescribeError, Peer, sorted};
+use kelson_raft::internals::{DescribeError, Peer, REPLACE, sorted};
 use kelson_raft::{FirstStart, NodeConfig};
 use kelson_storage::Identity;
 
@@ -136,7 +136,9 @@ fn without_cluster(config: &NodeConfig, replies: &Replies) -> (Cluster, String) 
     };
     let mut reasons = Vec::from_iter(replies.iter().map(reason));
     if reasons.is_empty() {
-        reasons.push("--initial-cluster names no other member".to_owned());
+        reasons.push(format!(
+            "--initial-cluster names no other member; if this member has lost its data, {REPLACE}"
+        ));
     }
     (if is_none { Cluster::None } else { Cluster::Unknown }, reasons.join("; "))
 }

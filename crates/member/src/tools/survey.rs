@@ -12,9 +12,9 @@ use kelson_migration::describe;
 use kelson_raft::internals::{
     ANSWER_TIMEOUT, Commands, Membership, Payload, codec, members_change,
 };
-use kelson_raft::{NodeConfig, PeerConnector};
+use kelson_raft::{NodeConfig, PeerConnector, StartError};
 use kelson_storage::log::{DumpedRecord, dump};
-use kelson_storage::{Identity, LogId, OpenError};
+use kelson_storage::{Fence, Identity, LogId, OpenError};
 use tokio::net::TcpStream;
 
 use super::check::{gather_member, report};
@@ -36,6 +36,8 @@ pub struct Survey {
     pub problems: Vec<String>,
     /// Whether no start lets this member vote again.
     pub is_lost: bool,
+    /// Whether the member was fenced for the loss of its data before this directory served a client.
+    pub is_unused: bool,
     /// Why it cannot go on alone either.
     pub unfit_to_survive: Option<String>,
     /// The sets of voters of the newest membership, of which each needs a majority.
@@ -88,7 +90,7 @@ pub fn survey(data_dir: &Path) -> Result<Survey, OpenError> {
             )
         );
     found.facts.flags.force_new_cluster = true;
-    let unfit_to_survive = match plan_offline(&found.facts) {
+    let forced_refusal = match plan_offline(&found.facts) {
         Plan::Refuse(refusal) => Some(found.refusal(&config, refusal).to_string()),
         _ => None,
     };
@@ -137,6 +139,12 @@ pub fn survey(data_dir: &Path) -> Result<Survey, OpenError> {
             member.peer_ur_ls = urls;
         }
     }
+    let own = found.identity().and_then(|identity| members.get(&identity.member_id));
+    let is_unused =
+        found.fence == Some(Fence::Emptied) && own.is_some_and(|own| own.client_ur_ls.is_empty());
+    // As the survivor, such a member would serve an empty store.
+    let fenced = |own: &Member| StartError::fenced(own.id, Fence::Emptied).to_string();
+    let unfit_to_survive = forced_refusal.or(own.filter(|_| is_unused).map(fenced));
     Ok(Survey {
         identity: found.identity(),
         last: log.map(|log| log.last),
@@ -144,6 +152,7 @@ pub fn survey(data_dir: &Path) -> Result<Survey, OpenError> {
         members: members.into_values().collect(),
         problems,
         is_lost,
+        is_unused,
         unfit_to_survive,
         voters,
         log: contents,

@@ -314,6 +314,7 @@ impl EtcdPeers {
         let stream = path.strip_prefix("/raft/stream/").and_then(|rest| rest.split_once('/'));
         match (head.method, path, stream) {
             (Method::GET, _, Some((kind @ ("message" | "msgapp"), _))) => {
+                self.check_cluster(&head.headers)?;
                 if id_in(&head.headers, RECEIVER) != Some(self.local.identity.member_id) {
                     return Err((StatusCode::PRECONDITION_FAILED, "to field mismatch".to_owned()));
                 }
@@ -365,6 +366,14 @@ impl EtcdPeers {
         }
     }
 
+    fn check_cluster(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+        if id_in(headers, CLUSTER_ID) == Some(self.local.identity.cluster_id) {
+            return Ok(());
+        }
+        id_in(headers, SENDER).inspect(|from| self.local.peers.note_other_cluster(*from));
+        Err((StatusCode::PRECONDITION_FAILED, "cluster ID mismatch".to_owned()))
+    }
+
     /// Checks who calls. An etcd that gets the status `if_removed` stops. The texts are etcd's.
     fn sender(
         self: &Arc<Self>,
@@ -372,10 +381,7 @@ impl EtcdPeers {
         if_removed: StatusCode,
     ) -> Result<Arc<EtcdLink>, Refusal> {
         let refused = |text: &str| (StatusCode::PRECONDITION_FAILED, text.to_owned());
-        if id_in(headers, CLUSTER_ID) != Some(self.local.identity.cluster_id) {
-            id_in(headers, SENDER).inspect(|from| self.local.peers.note_other_cluster(*from));
-            return Err(refused("cluster ID mismatch"));
-        }
+        self.check_cluster(headers)?;
         if !is_supported(headers) {
             return Err(refused("incompatible version"));
         }

@@ -17,7 +17,10 @@ pub const REPLACE: &str = "remove this member and add it again with `kelson reco
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Two members of `--initial-cluster` have the same URLs.
-    #[error("--initial-cluster has the peer URLs of {0:?} twice: each member needs its own")]
+    #[error(
+        "--initial-cluster has the peer URLs of {0:?} twice: each member needs its own peer \
+        URLs"
+    )]
     SameUrls(String),
     /// No member of the cluster that this member should join has responded.
     #[error(
@@ -29,7 +32,11 @@ pub enum StartError {
     #[error("error validating peerURLs: {0}")]
     OtherCluster(String),
     /// The data directory is empty, but the cluster already knows this member.
-    #[error("member {0:x} has already been bootstrapped: its data directory was lost; {REPLACE}")]
+    #[error(
+        "member {0:x} has already been bootstrapped: a cluster expects a member with data at this \
+         peer URL, so its data directory was lost; {REPLACE}. To create a new cluster at this URL \
+         instead, remove the member from the old cluster, and use a new data directory"
+    )]
     AlreadyBootstrapped(u64),
     /// The data directory lacks entries that the member has acknowledged.
     #[error("{}", outdated_text(*.0))]

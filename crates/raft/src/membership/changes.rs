@@ -547,8 +547,9 @@ impl MembershipChanger {
             if self.waiting_voter().is_some() {
                 match tokio::time::timeout(self.timeout, self.promote_waiting_voter()).await {
                     Ok(Ok(())) => {}
-                    Ok(Err(error)) => tracing::warn!(%error, "a new member has no vote yet"),
-                    Err(_) => tracing::warn!("a new member has no vote yet: timed out"),
+                    Ok(Err(error)) => tracing::warn!(%error, "cannot promote a new member to \
+                        voter yet"),
+                    Err(_) => tracing::warn!("cannot promote a new member to voter yet: timed out"),
                 }
             }
             let all_vote = self.reader.voters().len() == self.raft.voter_ids().count();

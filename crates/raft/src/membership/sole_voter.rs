@@ -84,7 +84,11 @@ async fn ask_known_members(
             let is_promoted = learners.iter().any(|row| row.peer_ur_ls.contains(&url))
                 && description.members.iter().any(|row| !row.is_learner && is_learner(row.id));
             if is_promoted || peers.is_outgrown(&description) {
-                tracing::error!(url, "this member is the only voter by its files, but not there");
+                tracing::error!(
+                    url,
+                    "this member's files list no other voter, but the member at \
+                    this URL reports a larger cluster"
+                );
                 drop(peers.admit(description.member_id, Evidence::LostEntries));
             }
         }

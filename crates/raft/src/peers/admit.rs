@@ -92,7 +92,7 @@ impl Peers {
         let fence = match admission.check(&own, evidence) {
             Verdict::Serve => return Ok(()),
             Verdict::Wait => {
-                return Err(Status::unavailable("the sender has not told its members"));
+                return Err(Status::unavailable("the sender has not reported its member list yet"));
             }
             Verdict::Refuse => return Err(dispute(&inner.reader, from)),
             Verdict::Fenced(fence) => fence,

@@ -226,6 +226,10 @@ impl Peers {
         links.entry(id).or_insert_with(|| Arc::new(self.inner.clone().open_link(id))).clone()
     }
 
+    pub(crate) fn is_removed(&self, id: u64) -> bool {
+        self.inner.reader.removed_members().contains(&id)
+    }
+
     /// Records that a member has forwarded a write or a read to this member.
     pub(crate) fn note_request(&self, id: u64) {
         self.inner.links.lock().get(&id).inspect(|link| link.note_request());
@@ -293,7 +297,7 @@ impl Peers {
                  peer URLs"
             )));
         }
-        if inner.reader.removed_members().contains(&from) {
+        if self.is_removed(from) {
             let mut refusal = Status::failed_precondition(format!(
                 "member {from:x} has been permanently removed from the cluster"
             ));

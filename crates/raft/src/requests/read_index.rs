@@ -219,13 +219,13 @@ impl LeadershipCheck {
         }
     }
 
-    /// Requests confirmations from one member until the task is aborted. One request serves all
-    /// rounds that started before it.
+    /// Requests confirmations from one member until the task is aborted or the member is removed.
+    /// One request serves all rounds that started before it.
     async fn ask_voter(self: Arc<Self>, id: u64) {
         let link = self.peers.link(id);
         let mut newest_round = self.newest_round.subscribe();
         let mut last_round = 0;
-        loop {
+        while !self.peers.is_removed(id) {
             let round_before = last_round;
             let ended = self.ask_on_stream(&link, &mut newest_round, &mut last_round).await;
             if let Err(status) = ended {

@@ -399,6 +399,23 @@ fn an_emptied_member_that_starts_first_ends_whichever_binary_leads() {
 mod slow {
     use super::*;
 
+    /// Without a leader, an etcd contacts the other members mostly to open its streams.
+    #[test]
+    fn an_emptied_member_that_lists_only_itself_is_fenced_by_a_lone_etcd() {
+        let mut mixed = Mixed::start("3.7", 3, &[]);
+        mixed.migrate(0);
+        (0..2).for_each(|member| mixed.cluster.kill(member));
+        let alone = format!("--initial-cluster=m0={}", mixed.cluster.peer_url(0));
+        // A sole founder listens for three heartbeats.
+        let flags = [&alone, "--heartbeat-interval=300", "--election-timeout=1500"];
+        for _ in 0..5 {
+            std::fs::remove_dir_all(mixed.cluster.data_dir(0)).expect("it is removed");
+            mixed.cluster.spawn_with(0, &flags.map(str::to_owned));
+            assert!(!mixed.cluster.wait_end(0).success());
+            assert!(mixed.cluster.log_tail(0).contains("its data directory was lost"));
+        }
+    }
+
     #[test]
     fn an_emptied_former_etcd_helps_no_lagging_member_to_lead() {
         let mut mixed = Mixed::start("3.7", 3, &[]);

@@ -102,7 +102,7 @@ fn the_only_voter_serves_unless_its_learner_says_otherwise() {
     eventually("the learner answers", || peer_get(&stage.cluster, learner, "/members", ""));
     stage.cluster.spawn_as(0, &kelson_binary());
     assert!(!stage.cluster.wait_end(0).success());
-    assert!(stage.cluster.log_tail(0).contains("the only voter by its files"));
+    assert!(stage.cluster.log_tail(0).contains("files list no other voter"));
 }
 
 /// The answer of a member's peer port.

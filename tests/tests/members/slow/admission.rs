@@ -182,11 +182,33 @@ fn an_emptied_member_whose_flags_list_only_itself_serves_nothing_until_it_rejoin
     cluster.spawn_with(victim, &alone);
     ends_with(&mut cluster, victim, "already been bootstrapped");
     let dir = cluster.data_dir(victim);
+    let survivor = command(&format!("recover --data-dir={} --survivor --yes", dir.display()));
+    assert!(survivor.failure(1).contains("data directory was lost"));
     let rejoin =
         format!("recover --data-dir={} --rejoin={}", dir.display(), cluster.endpoint(other));
     eventually("the member rejoins", || command(&rejoin).result());
     cluster.spawn_with(victim, &alone);
     assert_eq!(ctl(&cluster, victim, "get old"), "old\n1\n");
+}
+
+#[test]
+fn a_new_cluster_starts_at_the_address_of_a_removed_member() {
+    let mut cluster = start::cluster(3, &[]);
+    let leader = run(cluster.leader());
+    let [victim, _] = followers_of(leader);
+    let id = status(&cluster, victim, "MemberID");
+    wipe(&mut cluster, victim);
+    // The leader asks each voter to confirm this read.
+    ctl(&cluster, leader, "get old");
+    ctl(&cluster, leader, &format!("member remove {id:x}"));
+    let alone = [format!("--initial-cluster=m{victim}={}", cluster.peer_url(victim))];
+    // The leader tries for a moment to tell the member of its removal.
+    eventually("the new cluster serves", || {
+        cluster.kill(victim);
+        let _may_be_missing = fs::remove_dir_all(cluster.data_dir(victim));
+        cluster.spawn_with(victim, &alone);
+        cluster.try_ready(victim)
+    });
 }
 
 #[test]
