@@ -74,6 +74,7 @@ ready True True True
 upgrade >notes.log
 ! grep 'delete pod' notes.log || fail "the notes ask to delete ready pods"
 refuses "would stop etcd-1, which is still a member" upgrade --set replicas=1
+refuses "would stop etcd-1, which is still a member" upgrade --set stopped=true,replicas=1
 ready True False True
 refuses "etcd-1 is not ready, and a rollout would also stop etcd-2" upgrade
 ready False True True

@@ -78,9 +78,7 @@
 {{- end }}
 {{- end }}
 {{- end }}
-{{- if not $values.stopped }}
 {{- include "kelson.checkQuorum" . }}
-{{- end }}
 {{- end }}
 
 {{/*
@@ -96,7 +94,7 @@ to every version of Kubernetes.
 {{- if ge (int $ordinal) (int $.Values.replicas) }}
 {{- fail (printf "replicas=%d would stop %s, which is still a member: run `kelson member remove` for that member first, and wait until its pod is no longer ready" (int $.Values.replicas) $pod) }}
 {{- end }}
-{{- if and (ne (int $ordinal) $expected) (not (include "kelson.isRolloutPaused" $)) }}
+{{- if and (ne (int $ordinal) $expected) (not $.Values.stopped) (not (include "kelson.isRolloutPaused" $)) }}
 {{- $down := printf "%s-%d" $name $expected }}
 {{- fail (printf "%s is not ready, and a rollout would also stop %s, which can end the quorum: repeat the upgrade when %s is ready. If the upgrade cannot wait, pause rollouts with this command, repeat the upgrade, and follow the steps that Helm then prints:\n\n  %s" $down $pod $down (include "kelson.strategyCommand" (list $ "OnDelete"))) }}
 {{- end }}
