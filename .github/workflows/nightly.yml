@@ -50,6 +50,13 @@ jobs:
             apt-get download "etcd-server=3.4.23-*"
             dpkg-deb --extract etcd-server_*.deb files
             cp files/usr/bin/etcd /release'
+      - name: Download the container runtime of Debian 12
+        if: contains(matrix.part, 'kubeadm')
+        run: |
+          mkdir -p target/releases/runtime
+          docker run --rm --volume "$PWD/target/releases/runtime:/packages" --workdir /packages debian:12 sh -ec '
+            apt-get update -qq
+            apt-get download containerd runc containernetworking-plugins'
       - run: .github/as-root cargo xtask nightly ${{ matrix.part }}
         # Leaves time to upload the report.
         timeout-minutes: 340

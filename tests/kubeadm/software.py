@@ -4,7 +4,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import guide
@@ -12,7 +11,9 @@ import images
 from machines import ADDRESSES
 
 FILES = Path(__file__).resolve().parent / "machine"
-# These are unpacked, not installed, so that no daemon starts on the host.
+# The packages are unpacked, not installed, so that no daemon starts on the host. They must be those of Debian 12,
+# because containerd 2 lacks the setting disable_cgroup. On another system, put the packages into PACKAGES.
+PACKAGES = FILES.parents[2] / "target/releases/runtime"
 RUNTIME_PACKAGES = ["containerd", "runc", "containernetworking-plugins"]
 # Before an upgrade, kubeadm runs the pause image with -v, and expects it to exit.
 PAUSE = b'#!/bin/sh\n[ "$1" = -v ] || exec sleep infinity\n'
@@ -22,7 +23,7 @@ def given(variable: str) -> Path:
     return Path(os.environ.get(variable) or sys.exit(f"set {variable}; see --help")).resolve(strict=True)
 
 
-def output(*command: str | Path, cwd: str | None = None) -> str:
+def output(*command: str | Path, cwd: Path | None = None) -> str:
     return subprocess.run(command, cwd=cwd, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
@@ -39,10 +40,11 @@ def install(opt: Path) -> None:
     programs = {name: kube / name for name in ("kubeadm", "kubelet", "kubectl")}
     for name, program in (programs | {"kelson": given("KELSON_BIN"), "weed": given("WEED_BIN")}).items():
         shutil.copy(program, opt / name)
-    with tempfile.TemporaryDirectory() as downloads:
-        output("apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download", *RUNTIME_PACKAGES, cwd=downloads)
-        for package in Path(downloads).iterdir():
-            output("dpkg", "--extract", package, opt / "runtime")
+    if not any(PACKAGES.glob("*.deb")):
+        PACKAGES.mkdir(parents=True, exist_ok=True)
+        output("apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download", *RUNTIME_PACKAGES, cwd=PACKAGES)
+    for package in PACKAGES.glob("*.deb"):
+        output("dpkg", "--extract", package, opt / "runtime")
 
     request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=s3.example"
     request += " -addext subjectAltName=DNS:s3.example -addext basicConstraints=CA:FALSE"

@@ -13,6 +13,11 @@ runs:
       with:
         distribution: temurin
         java-version: "25"
+    - run: |
+        curl -fsS https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/3.10.3/apache-maven-3.10.3-bin.tar.gz |
+          tar -xz -C "$RUNNER_TEMP"
+        echo "$RUNNER_TEMP/apache-maven-3.10.3/bin" >> "$GITHUB_PATH"
+      shell: bash
     - uses: actions/setup-node@v7
       with:
         node-version: "26"
