@@ -202,7 +202,7 @@ impl RestoreTarget {
                 .find(|it| it.id != last.id && it.end.revision > at.revision)
         {
             return Err(RecoveryPointError::Unknown(format!(
-                "an earlier timeline has higher revisions than the last one: choose with --timeline:\n  {higher}\n  {last}"
+                "an earlier timeline has higher revisions than the last timeline: choose with --timeline:\n  {higher}\n  {last}"
             )));
         }
         let target = self.newest_timeline(catalog).map_err(RecoveryPointError::Unknown)?;

@@ -53,8 +53,9 @@ pub(super) fn find(
     if may_ask_cloud {
         return Ok(Credentials::Cloud);
     }
-    Err("no credentials are given: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a file \
-         with them in AWS_SHARED_CREDENTIALS_FILE; if the cloud gives them to this machine, add \
+    Err("no credentials are given: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a \
+        credentials file in AWS_SHARED_CREDENTIALS_FILE; if the cloud provider issues credentials \
+        to this machine, add \
          --backup-s3-cloud-credentials"
         .to_owned())
 }

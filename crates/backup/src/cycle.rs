@@ -166,7 +166,8 @@ impl BackupCycle<'_> {
         if let Err(error) = self.folder.remove_parts(cluster) {
             tracing::warn!(
                 %error,
-                "what an interrupted backup has left stays; a bucket needs s3:AbortMultipartUpload"
+                "cannot remove the remains of an interrupted backup; a bucket needs the \
+                 permission s3:AbortMultipartUpload"
             );
         }
         // An earlier attempt, perhaps of another leader, may have ended before the verification.

@@ -85,7 +85,10 @@ impl Keys {
         let read = File::open(path).and_then(|file| file.take(TEXT_MAX).read_to_end(&mut bytes));
         read.map_err(|error| format!("cannot read {path}: {error}"))?;
         if bytes.contains(&0) || bytes.len() as u64 == TEXT_MAX {
-            return Err(format!("{path} is no short text in UTF-8, as age-keygen writes it"));
+            return Err(format!(
+                "{path} is not a key file of age-keygen: it is too long, or is not \
+                UTF-8 text"
+            ));
         }
         let keys = Self::parse(&String::from_utf8_lossy(&bytes));
         Ok(Self { path: path.to_owned(), ..keys.map_err(|reason| format!("{path}: {reason}"))? })
@@ -101,13 +104,15 @@ impl Keys {
         let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
         let keys = lines.zip(1..).map(|(line, number)| {
             Key::parse(line).ok_or(format!(
-                "key {number} is no AGE-SECRET-KEY-1... or age1..., as age-keygen makes them"
+                "key {number} is not an age key, which begins with AGE-SECRET-KEY-1 or age1"
             ))
         });
         let keys = Self { path: String::new(), all: keys.collect::<Result<_, _>>()? };
         let first = keys.all.first().ok_or("it has no key")?;
         if keys.recipients().any(|key| key.is_post_quantum != first.is_post_quantum) {
-            return Err("the keys that encrypt must all be post-quantum, or none".to_owned());
+            return Err(
+                "the encryption keys must be either all post-quantum or all classic".to_owned()
+            );
         }
         Ok(keys)
     }

@@ -27,8 +27,8 @@ const UNFINISHED: &str = "its data are missing";
 
 /// The problem of an encrypted backup if no key is given.
 pub(super) const NO_KEY: &str = "it is encrypted: give its key with --backup-key-file";
-const NO_SECRET: &str =
-    "the key file has only its public key: give the secret one with --backup-key-file";
+const NO_SECRET: &str = "it is encrypted, and the key file contains only the public key: give the secret key with \
+     --backup-key-file";
 
 /// A backup in the repository.
 #[derive(Clone, Debug)]
@@ -90,11 +90,10 @@ impl Backup {
 
     /// The error for a backup with a problem.
     pub(super) fn unusable(&self) -> String {
-        format!(
-            "{} cannot be used: {}; choose an older one with --backup",
-            self.found.path.display(),
-            self.found.problem.as_deref().unwrap_or("it has no record")
-        )
+        let problem = self.found.problem.as_deref().unwrap_or("it has no record");
+        let advice =
+            if self.lacks_secret() { "" } else { "; choose an older backup with --backup" };
+        format!("{} cannot be used: {problem}{advice}", self.found.path.display())
     }
 
     /// The warning for a backup with a problem that an older one replaces.
@@ -223,7 +222,8 @@ impl Repository {
                 }
                 Err(reason) => (Some(reason), None, None),
             };
-            let path = self.backend.path().join(format!("{name}{DATA}"));
+            let suffix = if encrypted.is_some() { ENCRYPTED } else { "" };
+            let path = self.backend.path().join(format!("{name}{DATA}{suffix}"));
             let timeline = notes.as_ref().map(|notes| notes.history.id.clone()).unwrap_or_default();
             let found = Found { time, revision, path, record, problem };
             Ok(Backup {

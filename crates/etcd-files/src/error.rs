@@ -81,8 +81,9 @@ pub enum EtcdFileError {
     Unanswerable(&'static str),
     /// The file is in the place of a database, but its member runs Kelson.
     #[error(
-        "{} is no backup: its member runs Kelson, which keeps the current data elsewhere; use `etcdctl \
-         snapshot save` on a running member, and `kelson recover` or `kelson export` on a stopped one",
+        "{} is no backup: its member runs Kelson, which keeps the current data elsewhere; use \
+         `etcdctl snapshot save` on a running member, and `kelson recover` or `kelson export` \
+         on a stopped member",
         path.display()
     )]
     NotCurrent {

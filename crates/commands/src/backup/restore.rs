@@ -9,6 +9,7 @@ use kelson_backup::changes::Catalog;
 use kelson_backup::{BackupName, Parent, Repository, RestorePlan, Until, UtcTime};
 use kelson_etcd_files::{Database, ImportTarget};
 use kelson_member::{Beginning, Restore, RestoreError, Revisions};
+use kelson_storage::OpenError;
 
 use super::{catalog, point};
 use crate::common::interrupt::Scratch;
@@ -26,7 +27,8 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
     let mut plan = point::choose(repository, &catalog, matches)?;
     describe(&plan, &catalog);
     warn_about_unused_flags(matches);
-    request.snapshot = repository.data_file(plan.point.base);
+    let base = catalog.backups.iter().find(|it| it.found.record.as_ref() == Some(plan.point.base));
+    request.snapshot = base.expect("the plan is made from the catalog").found.path.clone();
     request.epoch = catalog.highest_epoch();
     request.aside = matches.get_one::<String>("replace").map(|name| {
         let time = UtcTime::now().to_string().replace(':', "-");
@@ -61,6 +63,7 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
             request.data_dir.display()
         );
     } else {
+        check_target(&request)?;
         let decompress =
             |dir: &Path| Ok(point::write(&mut plan, dir, None).map_err(RestoreError::Unpack)?.0);
         let survey = |database: &Database| Ok(database.metadata()?.members);
@@ -76,7 +79,8 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
         );
         if let Some(aside) = request.aside.iter().find(|aside| aside.join("member").exists()) {
             text += &format!(
-                "The former data are in {}: delete them once you have checked the result.\n",
+                "The previous data is in {}. Delete that directory once you have checked the \
+                 result.\n",
                 aside.display()
             );
         }
@@ -109,10 +113,19 @@ fn describe(plan: &RestorePlan<'_>, catalog: &Catalog) {
     }
 }
 
+/// Checks that the data directory can take the restored member.
+fn check_target(request: &Restore) -> Result<(), String> {
+    ImportTarget::check(&request.data_dir, request.aside.as_deref()).map_err(|error| match error {
+        OpenError::NotEmpty { .. } => format!("{error}: add --replace to move its data aside"),
+        OpenError::Locked { .. } => format!("{error}: stop all members before you restore"),
+        error => error.to_string(),
+    })
+}
+
 /// Makes the snapshot in a temporary directory, and returns its members.
 fn try_out(plan: &mut RestorePlan<'_>, request: &Restore) -> Result<Vec<Member>, String> {
     // The member may still run while its restore is planned.
-    if let Err(error) = ImportTarget::check(&request.data_dir, request.aside.as_deref()) {
+    if let Err(error) = check_target(request) {
         eprintln!("warning: the restore would fail now: {error}");
     }
     let scratch =

@@ -24,11 +24,21 @@ pub(crate) static VARIABLE: LazyLock<Option<String>> = LazyLock::new(|| {
     std::env::var("KELSON_MEMBER_CONFIG").ok().filter(|path| !path.is_empty() && !is_given)
 });
 
+fn read(path: &str) -> Result<MemberFile, String> {
+    MemberFile::read(path).map_err(|error| match *VARIABLE {
+        Some(_) => format!(
+            "{error}; KELSON_MEMBER_CONFIG names this file: give another file with --{FLAG}, or \
+             unset the variable"
+        ),
+        None => error,
+    })
+}
+
 pub(crate) fn flag() -> Arg {
     Arg::new(FLAG)
         .long(FLAG)
         .value_name("FILE")
-        .value_parser(MemberFile::read)
+        .value_parser(read)
         .default_value(
             VARIABLE
                 .as_deref()

@@ -104,7 +104,7 @@ fn of_source(
         }
     }
     if is_cut {
-        eprintln!("there are earlier versions: --print-revision prints one");
+        eprintln!("there are earlier versions: use --print-revision to print one of them");
     }
     let is_plain = |kv: &KeyValue| plain.as_ref().is_some_and(|key| kv.key == key);
     let has_plain = versions.values().any(|it| is_plain(&it.0));

@@ -112,11 +112,13 @@ impl<'a> Past<'a> {
         }
         if revision >= self.first {
             eprintln!(
-                "there may be earlier versions: --from with a snapshot shows more, and --print-revision prints one"
+                "there may be earlier versions: use --from with a snapshot to list them, or \
+                 --print-revision to print one of them"
             );
         } else if !versions.is_empty() && has_skipped {
             eprintln!(
-                "versions that existed only briefly may be missing: --from with a snapshot shows all"
+                "versions that existed only briefly may be missing: use --from with a snapshot to \
+                 list all versions"
             );
         }
         if self.first > 1 && revision < self.first && !versions.is_empty() {

@@ -5,7 +5,7 @@ use kelson_report::tables::{self, Cell, Table};
 use kelson_report::text::columns;
 
 pub(super) const RESTRICTED: &str = "Clients, and keys that you may not read, are hidden. To see them, \
-    use --user root. A login works only while the member is ready and has a leader.\n";
+    use --user root while the member is ready and has a leader: a login fails at other times.\n";
 
 pub(super) fn json(content: &impl serde::Serialize) -> String {
     serde_json::to_string(content).expect("numbers and texts always serialize") + "\n"

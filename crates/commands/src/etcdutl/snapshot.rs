@@ -252,7 +252,8 @@ pub(crate) fn carry_out<Findings>(
     placed.map_err(ToolError::new)?;
     Ok(format!(
         "restored snapshot to member {member_id:x} of cluster {cluster_id:x}: revision {revision}, compacted \
-         {compacted}, {rows} rows, {leases} leases, {users} users; start it with --data-dir={}",
+         {compacted}, {rows} rows, {leases} leases, {users} users; after you have restored all \
+             members, start this member with --data-dir={}",
         quoted(&data_dir.to_string()),
     ))
 }

@@ -95,7 +95,7 @@ impl Layout {
             }
             ref all => {
                 let names = Vec::from_iter(all.iter().map(|it| shown(it.0.name("").as_bytes())));
-                Err(format!("{word} may mean {}: name one of them", names.join(" or ")))
+                Err(format!("{word} may mean {}: name one of these resources", names.join(" or ")))
             }
         }
     }

@@ -81,7 +81,7 @@ pub(crate) fn restore(
         if has_work {
             confirm(&plan, nearby, announcement, request)?;
             carry_out(live, &mut pause, &mut plan)
-                .map_err(|error| format!("{error}; repeat the command to complete it"))?;
+                .map_err(|error| format!("{error}; repeat the command to complete the restore"))?;
         }
     }
     out(&report::counts(&plan, request));

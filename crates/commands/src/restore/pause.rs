@@ -154,7 +154,10 @@ impl Pause {
         if self.held.is_some() {
             self.write(live, false)?;
             self.held = None;
-            eprintln!("kube-controller-manager may lead again: start it if nothing restarts it");
+            eprintln!(
+                "released the Lease: start kube-controller-manager again, unless the \
+                kubelet or systemd restarts it"
+            );
         }
         Ok(())
     }
@@ -184,6 +187,7 @@ impl Pause {
                 return Ok(lease);
             }
         }
-        Err("the Lease of kube-controller-manager changes too often to be held".to_owned())
+        Err("the Lease of kube-controller-manager cannot be acquired, because it changes too often"
+            .to_owned())
     }
 }

@@ -81,7 +81,7 @@ pub(super) fn plan(
     }
     let more: usize = counts.iter().map(|count| count.saturating_sub(limit(NAMED_MAX))).sum();
     if more > 0 {
-        text += &format!("and {more} more; --dry-run lists all\n");
+        text += &format!("and {more} more; --dry-run prints the whole list\n");
     }
     for (reason, titles) in left_out {
         text += &format!("Left out, because {reason}:{}\n", listed(titles, limit(ASIDE_MAX)));
@@ -92,7 +92,7 @@ pub(super) fn plan(
     }
     if let Some(revision) = nearby.compacted {
         text += &format!(
-            "Deletions up to revision {revision}, shortly before the interval, are compacted and not known.\n"
+            "The revisions up to {revision} are compacted, so earlier deletions cannot be listed.\n"
         );
     }
     for (&id, warning) in &plan.warnings {
@@ -150,7 +150,7 @@ fn explain(plan: &Plan<'_>, id: Id, refusal: &Refusal, request: &Request<'_>) ->
             });
             format!(
                 "claims of its pods are deleted, so its pods would start with empty volumes. \
-                 Create new claims with their names, or restore them with it: {undo} \
+                 Create new claims with the same names, or restore the claims too: {undo} \
                  {}{point}{flags}",
                 Vec::from_iter(words).join(" ")
             )
@@ -159,13 +159,15 @@ fn explain(plan: &Plan<'_>, id: Id, refusal: &Refusal, request: &Request<'_>) ->
             let commands =
                 revisions.iter().map(|it| format!("\n    {undo} --since {it} --until {it}{flags}"));
             format!(
-                "different objects with this name were deleted. Choose one, the oldest first:{}",
+                "different objects with this name were deleted. Choose one of these deletions, \
+                 listed oldest first:{}",
                 String::from_iter(commands)
             )
         }
         Refusal::Doubt(Doubt::MaybeMarked(revision)) => format!(
-            "it was changed before it was removed, and encryption at rest hides whether that began its deletion, as it \
-             does with a finalizer and with `helm uninstall`. Choose:\n    before the change: {undo} --to-revision {}{flags}\
+            "it was changed before it was removed. A finalizer or `helm uninstall` begins a \
+             deletion with such a change, but encryption at rest hides what was changed. \
+             Choose:\n    before the change: {undo} --to-revision {}{flags}\
              \n    its last version: {undo} --to-revision {}{flags}",
             (revision - 1).max(saved.index.first),
             item.selected.version
@@ -215,7 +217,7 @@ pub(super) fn problems(plan: &Plan<'_>, nearby: &Nearby, request: &Request<'_>) 
     );
     let all = [
         ("these cannot be restored", refusals, ""),
-        ("these exist with other content, and stay as they are", conflicts, &overwrite),
+        ("these exist with different content, and are left unchanged", conflicts, &overwrite),
         (
             "these claims may not find their data, because volume contents are not in the backups",
             losses,

@@ -264,8 +264,8 @@ impl<'a> Selection<'a> {
                 return Err(match index.is_terminating(key) {
                     _ if !is_named => continue,
                     true => format!(
-                        "{title} is terminating at this recovery point, and Kubernetes would delete it again: choose \
-                         an earlier one"
+                        "{title} is terminating at this recovery point, and Kubernetes would \
+                         delete it again: choose an earlier recovery point"
                     ),
                     false => format!(
                         "{title} does not exist at revision {}: choose another recovery point",

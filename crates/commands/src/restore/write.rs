@@ -39,7 +39,7 @@ pub(super) fn all(live: &Live<'_>, pause: &mut Pause, plan: &mut Plan<'_>) -> Re
         let keys = Vec::from_iter(ids.iter().map(|id| saved.items[*id].key.clone()));
         for (&id, now) in ids.iter().zip(live.get(&keys, false)?) {
             if now.is_none_or(|kv| Value::of(&kv.value).is_terminating()) {
-                plan.fates[id] = refused("somebody has deleted it again");
+                plan.fates[id] = refused("another client has deleted it again");
             }
         }
     }
@@ -175,7 +175,10 @@ impl Writer<'_, '_> {
         if let Some((now, version)) = now.zip(version) {
             // The plan has checked only what it has seen.
             if self.plan.seen.get(&id) != Some(&version.created) {
-                self.plan.fates[id] = refused("somebody has just created it: repeat the command");
+                self.plan.fates[id] = refused(
+                    "another client has just created it: repeat the \
+                    command",
+                );
                 return Ok(None);
             } else if is_change
                 && version.value.object().is_some()

@@ -8,12 +8,12 @@ use crate::backup;
 use crate::etcdctl::args::connection_flags;
 
 /// For the list of all commands.
-pub const ABOUT: &str = "Brings back objects of Kubernetes that were deleted or changed.";
+pub const ABOUT: &str = "Restores Kubernetes objects that were deleted or changed.";
 
 const EXAMPLES: &str = "\
-Without an object or an interval, it lists the recent deletions. Each object comes back as it was just before its
-deletion, with all that this deletion has removed. kube-controller-manager is paused meanwhile. The store may be
-Kelson or etcd.
+Without an object or an interval, the command lists the recent deletions. Each object is restored as it was just
+before its deletion, together with the dependents that the deletion removed. kube-controller-manager is paused during
+the restore. The store may be Kelson or etcd.
 
 Examples:
   $ kelson undo
@@ -63,31 +63,43 @@ pub(super) fn command() -> Command {
         .arg(object.help("the objects, as kubectl names them, or their keys"))
         .arg(end(
             "since",
-            "undo the deletions from here on: all of them, or those of the named objects",
+            "undo the deletions from this time or revision on; if objects are named, undo only \
+             their deletions",
         ))
-        .arg(end("until", "and up to here [default: the end of the source]").requires("since"))
+        .arg(
+            end(
+                "until",
+                "the end of the interval that --since begins [default: the end of the \
+            source]",
+            )
+            .requires("since"),
+        )
         .group(ArgGroup::new("selection").args(["object", "since"]).multiple(true))
         .arg(time.help(
-            "the state at this time, or this long ago, such as 10m [default: before its deletion]",
+            "restore the state at this time, or this long ago, such as 10m [default: the state \
+             before the deletion]",
         ))
         .arg(
             revision
                 .value_parser(value_parser!(i64).range(1..))
-                .help("the state at exactly this revision"),
+                .help("restore the state at this revision"),
         )
         .arg(switch("dry-run", "print the plan, and change nothing"))
         .arg(backup::yes().requires("selection"))
-        .arg(switch("overwrite", "also write objects that exist with other content"))
+        .arg(switch("overwrite", "also overwrite objects that exist with different content"))
         .arg(backup::controllers_stopped().requires("selection"))
         .arg(
             rows.value_parser(value_parser!(usize))
                 .default_value("20")
-                .help("most deletions in the list"),
+                .help("maximum number of deletions in the list"),
         );
     let from = "a snapshot file or a repository [default: $ETCD_BACKUP_TO, or else the store's own history]";
     sources::flags(command, from)
         .mut_arg("namespace", |flag| {
-            flag.help("the namespace of the objects, or the only one of a list or an interval")
+            flag.help(
+                "the namespace of the named objects; limits a list or an interval to this \
+                namespace",
+            )
         })
         .args(connection_flags())
         .mut_arg("write-out", |flag| {

@@ -64,7 +64,7 @@ impl<'a> Chapters<'a> {
         let given = self.matches.get_one::<String>("etcd-prefix").map(String::as_str);
         let layout = match key.filter(|_| given.is_none()) {
             Some(key) => Layout::of_key(&prefixes, key).ok_or_else(|| {
-                "that is no key of an object: for plain keys, use `kelson backup restore-keys`"
+                "that key does not belong to a Kubernetes object: for plain keys, use `kelson backup restore-keys`"
                     .to_owned()
             }),
             None => Layout::choose(&prefixes, given),
@@ -98,7 +98,7 @@ impl<'a> Chapters<'a> {
         match self.has_namespaces {
             true => Ok(()),
             false => Err(format!(
-                "there are no namespaces of Kubernetes in {}: for plain keys, use `kelson backup restore-keys`",
+                "there are no Kubernetes namespaces in {}: for plain keys, use `kelson backup restore-keys`",
                 self.source.name()
             )),
         }
@@ -123,8 +123,8 @@ impl<'a> Chapters<'a> {
         match is_other {
             false => Ok(()),
             true => Err(format!(
-                "the cluster at the endpoints has another namespace kube-system than {}, so it is another cluster: \
-                 check --endpoints and --from",
+                "the namespace kube-system has different UIDs at the endpoints and in {}, so the \
+                 source belongs to another cluster: check --endpoints and --from",
                 self.source.name()
             )),
         }

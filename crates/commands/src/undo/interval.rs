@@ -24,7 +24,7 @@ impl Interval {
             [Some(self.since), self.until].iter().any(|it| matches!(it, Some(Bound::Time(_))));
         if has_time && index.clock.time_of(index.last).is_none() {
             return Err(
-                "no object of the source tells a time: give revisions to --since and --until"
+                "no object in the source has a timestamp: give revisions to --since and --until"
                     .to_owned(),
             );
         }
@@ -68,8 +68,9 @@ impl Interval {
             }
             if goes_on && self.until.is_some() && matches!(chapters.source, Source::File(_)) {
                 return Err(format!(
-                    "the snapshot ends at revision {}, before the interval does. For what was deleted after a \
-                     snapshot, name the objects or their namespace",
+                    "the snapshot ends at revision {}, before the interval does. To restore \
+                     objects that were deleted after the snapshot, name the objects or their \
+                     namespace",
                     index.last
                 )
                 .into());
@@ -80,7 +81,7 @@ impl Interval {
                 parts.push(chapter);
             }
             if is_complete {
-                let mut whole = parts.pop().ok_or("no snapshot has the interval")?;
+                let mut whole = parts.pop().ok_or("no snapshot contains the interval")?;
                 if !parts.is_empty() {
                     parts.into_iter().rev().for_each(|later| whole.history.append(later.history));
                     whole.index = Index::read(&whole.history)?;

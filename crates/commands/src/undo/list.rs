@@ -90,13 +90,12 @@ pub(super) fn list(
         out(&format!("and {} more: narrow the list with -n, or add --rows\n", count - rows.len()));
     }
     if rows.iter().any(|row| !row.parts.is_empty()) {
-        out(
-            "An interval also has the unrelated deletions of its time. To leave them out, add -n, or add the objects \
-             that you want. -w json lists all.\n",
-        );
+        out("An interval includes every deletion of that time. To narrow an interval, name the \
+             objects, or add -n NAMESPACE, which also leaves out cluster-scoped objects. -w \
+             json lists all objects.\n");
     }
     if matches!(chapters.source, Source::Store(_)) {
-        out("For earlier ones, name a snapshot or a repository with --from.\n");
+        out("For earlier deletions, name a snapshot or a repository with --from.\n");
     }
     Ok(())
 }

@@ -31,7 +31,7 @@ use chapters::Chapters;
 use interval::Interval;
 use names::Names;
 use point::Found;
-use sources::{Kept, Source};
+use sources::Source;
 
 /// Runs `kelson undo`. The first argument is its name.
 pub fn run(arguments: &[String]) -> ExitCode {
@@ -58,14 +58,9 @@ fn carry_out(matches: &ArgMatches) -> Result<(), Box<dyn Error>> {
     let time = matches.get_one("to-time").map(|it| Until::Time(*it));
     let until = revision.or(time).unwrap_or(Until::Latest);
     let work_dir = sources::work_dir(matches);
-    let source = match sources::chosen(matches) {
-        // The list goes back to its point.
-        Some(from) if names.is_empty() => {
-            Source::named(&from, Until::Latest, Some(&live), matches, &runtime)?
-        }
-        Some(from) => Source::named(&from, until.clone(), Some(&live), matches, &runtime)?,
-        None => Source::Store(Kept::save(&live, &work_dir)?),
-    };
+    // The list goes back to its point.
+    let newest = if names.is_empty() { Until::Latest } else { until.clone() };
+    let source = Source::chosen(newest, &live, matches, &runtime)?;
     let mut chapters = Chapters::new(source, matches, &work_dir);
     let flags = backup::repeated_flags(matches);
     let (found, revisions) = match interval {
@@ -187,8 +182,9 @@ impl Wanted {
         let proceed = || match kept {
             Some((kept, began)) if chapter.is_before_gap && !kept.is_begun(&key, began) => {
                 Err(format!(
-                    "this deletion is in a history that was kept earlier, and a later one may have been compacted since. If \
-                 it is the right one: {command}"
+                    "this deletion is in a copy of the history that an earlier run has saved, and \
+                     a later deletion may have been compacted since then. If this is the right \
+                     deletion, run: {command}"
                 ))
             }
             Some((kept, began)) => kept.note_begun(&key, began),

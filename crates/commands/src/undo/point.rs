@@ -175,10 +175,7 @@ fn at_time(
     let Chapter { index, layout, .. } = chapter;
     let (before, after) = index.clock.around(time);
     let Some(end) = index.clock.time_of(index.last) else {
-        return Err(format!(
-            "no object of {} tells a time: choose with --to-revision",
-            source.name()
-        ));
+        return Err(format!("no object in {} has a timestamp: use --to-revision", source.name()));
     };
     let ends_now = chapter.is_newest && matches!(source, Source::Store(_));
     if time > end && !ends_now {
@@ -209,14 +206,15 @@ fn hints(chapter: &Chapter, key: &[u8], until: &Until, source: &Source, flags: &
     let mut text = String::new();
     if *until == Until::Latest && index.is_living(key) {
         text += &format!(
-            "\nIt exists. To undo a change, add --to-time or --to-revision; its versions: kelson history {words}{flags}"
+            "\nThe object exists. To undo a change, add --to-time or --to-revision. To list its \
+             versions, run: kelson history {words}{flags}"
         );
     } else if let Some(own) = layout.parse(key).filter(|_| index.keys().all(|other| other != key)) {
         let others = index.keys().filter_map(|other| layout.parse(other));
         let namesakes = others.filter(|it| (it.resource, it.name) == (own.resource, own.name));
         if let Some(namespace) = namesakes.filter_map(|it| it.namespace).min() {
             text += &format!(
-                "\nThere is one in another namespace: add -n {}",
+                "\nAn object with this name was found in another namespace: add -n {}",
                 shown(namespace.as_bytes())
             );
         }
@@ -230,7 +228,7 @@ fn hints(chapter: &Chapter, key: &[u8], until: &Until, source: &Source, flags: &
             "\nEarlier revisions are compacted: name a snapshot or a repository with --from"
         }
         Source::Repository(_) => {
-            "\nFor a time before a gap, add --to-time; `kelson backup list` shows all"
+            "\nFor a time before a gap, add --to-time; `kelson backup list` shows the gaps"
         }
         Source::File(_) => "\nFor an earlier state, name an older snapshot",
     }

@@ -22,7 +22,8 @@ pub enum OpenError {
     },
     /// The directory contains files that etcd wrote.
     #[error(
-        "{} holds data of etcd: start Kelson on it once, which takes them over, or restore a snapshot \
+        "{} holds data of etcd: start Kelson on this directory once to convert the data, or \
+         restore a snapshot \
          into an empty data directory", path.display()
     )]
     ForeignData {

@@ -315,7 +315,7 @@ async fn remains_that_cannot_be_removed_stop_no_backup() {
     run(Path::new("chattr"), [Path::new("+i"), &remains]).ok();
     server.spawn();
     backup_of(&repo, put(server.channel(), "served").await);
-    assert!(server.log().contains("has left stays"), "{}", server.log_tail());
+    assert!(server.log().contains("remains of an interrupted backup"), "{}", server.log_tail());
 }
 
 /// Lets no write to a file system end until it is dropped.

@@ -182,11 +182,14 @@ async fn the_file_of_a_member_is_enough_for_its_commands() {
         with_file("backup now").ok();
         let restore = format!("backup restore --before-delete=key{round}");
         assert_contains(with_file(&format!("{restore} --dry-run")).ok(), "nothing was changed");
-        assert_contains(with_file(&format!("{restore} --replace")).failure(1), "in use");
+        assert_contains(
+            with_file(&format!("{restore} --replace")).failure(1),
+            "in use by another process: stop all members",
+        );
         server.stop();
         chown(&data_dir, Some(USER), Some(USER)).expect("this test needs root");
         let said = with_file(&format!("{restore} --replace={round}")).ok();
-        assert!(said.contains("The former data are in") && !said.contains("rehearsal"), "{said}");
+        assert!(said.contains("The previous data is in") && !said.contains("rehearsal"), "{said}");
         let foreign = files_below(&data_dir.join("member"))
             .into_iter()
             .find(|it| it.metadata().expect("a file").uid() != USER);

@@ -125,6 +125,8 @@ async fn list_and_verify_tell_windows_and_gaps_as_json() {
         (&list["windows"][0]["from"]["revision"], &list["windows"][0]["until"]["revision"]),
         (&json!(3), &json!(4))
     );
+    let path = list["backups"][1]["path"].as_str().expect("a path");
+    assert!(fs::exists(path).expect("readable"), "{path}");
     assert_eq!(list["backups"][1]["timeline"], list["timelines"][0]["id"]);
     let text = backup("list", repo, &[]).ok();
     assert!(text.contains("  yes (encrypted)  ") && !text.contains("cannot be used"), "{text}");

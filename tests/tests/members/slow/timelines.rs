@@ -212,7 +212,7 @@ async fn members_need_no_secret_key() {
     cluster.kill(leader);
     has_file(repo.path(), &format!("-until-{}-", put(&other, "after", 0).await));
     let refused = backup("restore", repo.path(), &[&public]).failure(1);
-    assert!(refused.contains("only its public key: give the secret one"), "{refused}");
+    assert!(refused.contains("only the public key: give the secret key"), "{refused}");
     let refused = backup("restore", repo.path(), &[&key_flag("other", KEYS[1])]).failure(1);
     assert!(refused.contains("encrypted for another key"), "{refused}");
     backup("verify", repo.path(), &[&secret]).ok();
@@ -507,6 +507,21 @@ async fn a_leader_that_is_stopped_last_has_saved_its_changes() {
     eventually("no leader", || !kelson(status).out.contains("\"leader\":"));
     cluster.stop(leader);
     has_file(repo.path(), &format!("-until-{revision}-"));
+}
+
+#[test]
+fn a_leader_that_hands_over_at_its_stop_saves_its_changes_without_a_timeout() {
+    let repo = temp_dir();
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &hourly(repo.path()));
+    eventually("a backup", || backup("list", repo.path(), &[]).out.contains("  yes  "));
+    // An open connection would delay the stop, so the test keeps none.
+    let leader = kelson_tests::run(cluster.leader());
+    ctl(&cluster.members[leader], "put first 1");
+    has_file(repo.path(), "-until-2-");
+    ctl(&cluster.members[leader], "put last 1");
+    cluster.stop(leader);
+    has_file(repo.path(), "-until-3-");
+    assert!(!cluster.log(leader).contains("were not saved"), "{}", cluster.log_tail(leader));
 }
 
 #[tokio::test]

@@ -306,6 +306,9 @@ fn without_the_secret_key_of_the_backups_the_default_source_is_the_history() {
     has_all(&undo(&[&store.repository_flag()]).failure(1), &["--backup-key-file"]);
     let planned = undo(&["--dry-run", "--backup-key-file", &secret]);
     assert!(planned.code == Some(0) && planned.err.contains("of the backups"), "{planned:?}");
+    // A repository that cannot be read does not keep the history from being saved either.
+    let planned = undo(&["--dry-run", "--backup-key-file", "/missing"]);
+    assert!(planned.code == Some(0) && planned.err.contains("/missing"), "{planned:?}");
     let done = undo(&[]);
     assert!(done.code == Some(0) && done.err.contains("of the store's history"), "{done:?}");
     assert_eq!(store.exist(WEB), [true, true, false]);
@@ -325,7 +328,7 @@ fn the_history_is_kept_over_a_compaction_but_not_taken_on_a_guess() {
     store.compact();
     let doubt = store.undo(&["-n", "shop", "deploy/web"]).failure(1);
     assert!(
-        doubt.contains("a later one may have been compacted") && store.get(WEB[1]).is_empty(),
+        doubt.contains("a later deletion may have been compacted") && store.get(WEB[1]).is_empty(),
         "{doubt}"
     );
     store.follow(&doubt).ok();
@@ -591,7 +594,7 @@ fn plain_keys_that_have_another_value_are_named_with_a_diff_and_a_command() {
     store.ctl(&["put", "config/c", "tuned"]);
     let words = ["--before-delete=config/", "--prefix"];
     let said = store.restore(&words).failure(1);
-    has_all(&said, &["they are:\n  config/b: it has another value\nTo see"]);
+    has_all(&said, &["unchanged:\n  config/b: it has another value\nTo see"]);
     let plan = store.restore(&[&words[..], &["--overwrite", "--dry-run"]].concat()).ok();
     has_all(&plan, &["config/b\n  - default\n  + tuned\n"]);
     let advice = said.rsplit_once("run: kelson ").expect("a command").1.replace('\'', "");

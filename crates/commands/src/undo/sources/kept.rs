@@ -52,7 +52,8 @@ impl Kept {
         let path = dir.join(format!("{cluster}-{first}.db"));
         fs::rename(&new, &path).map_err(failed)?;
         eprintln!(
-            "The store's history is kept in {}. It has all data: delete it when you are done.",
+            "Saved a copy of the store's history to {}. The file contains all Secrets, so delete \
+             the file when you are done.",
             path.display()
         );
         unread.retain(|it| it.0 < first);

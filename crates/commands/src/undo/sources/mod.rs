@@ -27,12 +27,13 @@ pub(crate) fn flags(command: Command, from_help: &'static str) -> Command {
     let namespace = Arg::new("namespace").long("namespace").short('n').value_name("NAME");
     let prefix = Arg::new("etcd-prefix").long("etcd-prefix").value_name("PREFIX");
     let work_dir = Arg::new("work-dir").long("work-dir").value_name("DIR");
-    let command = command
-        .arg(namespace.help("the namespace of the object"))
-        .arg(prefix.help("that of kube-apiserver, if the data have several"));
+    let command = command.arg(namespace.help("the namespace of the object")).arg(prefix.help(
+        "kube-apiserver's --etcd-prefix; needed only if the store contains \
+            several prefixes",
+    ));
     backup::origin_flags(command)
         .mut_arg("from", |from| from.value_name("SOURCE").help(from_help))
-        .arg(work_dir.help("where to keep a snapshot while it is read [default: $TMPDIR]"))
+        .arg(work_dir.help("directory for temporary snapshots [default: $TMPDIR]"))
 }
 
 /// The snapshots that were not read yet.
@@ -52,26 +53,43 @@ pub(crate) struct Backups {
     work_dir: PathBuf,
 }
 
+/// Fails if the key file cannot decrypt the backups that it encrypts.
+fn check_secret_key(matches: &ArgMatches) -> Result<(), Box<dyn Error>> {
+    let keys = backup::setting(matches, "backup-key-file").map(|path| Keys::read(&path));
+    if keys.transpose()?.is_some_and(|keys| keys.is_public()) {
+        return Err("they need their secret key in --backup-key-file".into());
+    }
+    Ok(())
+}
+
 pub(crate) fn work_dir(matches: &ArgMatches) -> PathBuf {
     matches.get_one::<String>("work-dir").map_or_else(std::env::temp_dir, PathBuf::from)
 }
 
-/// The snapshot or the repository that `kelson undo` reads; `None` for the store's history. The
-/// member's repository is the default only if its key file can decrypt the backups.
-pub(super) fn chosen(matches: &ArgMatches) -> Option<String> {
-    let from = backup::setting(matches, "from")?;
-    let keys = backup::setting(matches, "backup-key-file").and_then(|path| Keys::read(&path).ok());
-    if !matches.contains_id("from") && keys.is_some_and(|keys| keys.is_public()) {
-        eprintln!(
-            "Reading the store's history. To read the backups instead, give their secret key with \
-             --backup-key-file."
-        );
-        return None;
-    }
-    Some(from)
-}
-
 impl Source {
+    /// Opens the source of `kelson undo`. Without `--from`, that is the member's repository if it can
+    /// be read, and otherwise the store's history, which the next compaction would remove.
+    pub(super) fn chosen(
+        until: Until,
+        live: &Live<'_>,
+        matches: &ArgMatches,
+        runtime: &Runtime,
+    ) -> Result<Self, Box<dyn Error>> {
+        if let Some(from) = backup::setting(matches, "from") {
+            let open = || Self::named(&from, until, Some(live), matches, runtime);
+            if matches.contains_id("from") {
+                return open();
+            }
+            match check_secret_key(matches).and_then(|()| open()) {
+                Ok(source) => return Ok(source),
+                Err(error) => eprintln!(
+                    "Reading the store's history, because the backups cannot be read: {error}"
+                ),
+            }
+        }
+        Ok(Self::Store(Kept::save(live, &work_dir(matches))?))
+    }
+
     /// Opens what `--from` names. A repository begins at `until`, after it has saved what `live` has.
     pub(crate) fn named(
         from: &str,
@@ -94,7 +112,7 @@ impl Source {
         let catalog = match live {
             Some(live) => {
                 let other_way = (until == Until::Latest)
-                    .then_some("For the store's own history, give --from=''");
+                    .then_some("To read the store's history instead, add --from=''");
                 backup::wait_until_saved(&repository, matches, other_way, &live.header()?)?
             }
             None => backup::catalog(&repository)?,

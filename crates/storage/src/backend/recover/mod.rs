@@ -101,7 +101,7 @@ impl<L> RecoveredState<L> {
         if bytes == 0 {
             return Ok(self);
         }
-        tracing::info!(bytes, "converting the state: long values move into files of their own");
+        tracing::info!(bytes, "converting the state: moving long values into value files");
         let failed = |error| OpenError::io("convert", &state_dir.path, io::Error::other(error));
         let open = |dir: &Path| Database::open(dir, state_dir.cache_bytes);
         let rows = Contents { long_bytes: bytes, data_bytes: u64::MAX, unused_bytes: 0 };
