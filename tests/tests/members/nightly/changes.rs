@@ -385,21 +385,22 @@ async fn keys_come_back_into_a_running_cluster() {
     assert_eq!(ctl(&format!("get a/1 --rev={}", deleted + 2)), "a/1\none\n");
     restore(&["a/2", "--overwrite"]).ok();
     assert_eq!(ctl("get a c"), "a/1\ntwo\na/2\nold\n");
-    // The last deletion counts although it is not saved yet.
-    for value in ["second", "third"] {
-        ctl(&format!("put b {value}"));
-        ctl("del b");
-        restore(&["b"]).ok();
-        assert_eq!(ctl("get b"), format!("b\n{value}\n"));
-    }
+    assert!(!restore(&["d/", "--prefix"]).failure(1).contains("add --prefix"));
+    // A second deletion counts although it is not saved yet.
+    let second = put(&server.channel(), "b", 0).await;
+    ctl("del b");
+    let listed = restore(&["b"]).failure(1);
+    assert_contains(&listed, "2 deletions fit");
+    assert_contains(&listed, format!("--to-revision={second}"));
     // So does a revision that is not saved yet, and the deleted key need not be named twice.
     let revision = format!("--to-revision={}", put(&server.channel(), "c", 0).await);
     ctl("del c");
     backup("restore-keys", repo.path(), &[&revision, &endpoint, "c"]).ok();
-    ctl("del c");
-    assert!(!restore(&["d/", "--prefix"]).failure(1).contains("add --prefix"));
-    backup("restore-keys", repo.path(), &["--before-delete=c", &endpoint]).ok();
     assert_eq!(ctl("get c --keys-only"), "c\n\n");
+    ctl("put e x");
+    ctl("del e");
+    backup("restore-keys", repo.path(), &["--before-delete=e", &endpoint]).ok();
+    assert_eq!(ctl("get e"), "e\nx\n");
 }
 
 #[tokio::test]
