@@ -84,7 +84,7 @@ func TestUndeleteObjects(t *testing.T) {
 	s.patch("shop", "StatefulSet", "db", `{"spec": {"replicas": 0}}`)
 	eventually(t, "the claims are gone", func(ctx context.Context) error { return s.hasKeys(ctx, "persistentvolumeclaims/shop/", 0) })
 	// The StatefulSet alone would get empty claims.
-	_, advice, _ := strings.Cut(s.run(false, "undo", "-n", "shop", "sts/db", "--to-time="+before), "restore them with it: ")
+	_, advice, _ := strings.Cut(s.run(false, "undo", "-n", "shop", "sts/db", "--to-time="+before), "restore the claims too: ")
 	s.run(true, printedWords(advice)...)
 	eventually(t, "the pods are back", s.hasRolled("shop", "db", "second"))
 	eventually(t, "the claims have their volumes", s.claimsAreBound("shop"))

@@ -481,7 +481,7 @@ fn check_names_the_damaged_file() {
         let before = log(&dir);
         let error = kelson(["check", "--data-dir", &text(&dir)]).failure(1);
         assert!(error.contains(&text(&path)), "{name}: {error}");
-        let advises = ["replace", "restore", "remove this member", "start the newer"];
+        let advises = ["replace", "restore", "rebuilds", "remove this member", "start the newer"];
         assert!(advises.iter().any(|word| error.contains(word)), "{name}: {error}");
         assert!(before == log(&dir), "{name}: the log was changed");
     }
