@@ -20,7 +20,7 @@ const NEW_LINE: Duration = Duration::from_secs(10);
 /// result itself.
 pub(crate) fn report_io<T>(command: impl FnOnce() -> T) -> T {
     let (running, ended) = mpsc::channel();
-    std::thread::spawn(move || print_io(&ended));
+    let _may_exceed_task_limit = std::thread::Builder::new().spawn(move || print_io(&ended));
     let result = command();
     drop(running);
     result

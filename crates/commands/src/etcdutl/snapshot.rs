@@ -39,9 +39,10 @@ pub(super) fn status(matches: &ArgMatches) -> Result<(), ToolError> {
     refuse_backup(&path)?;
     let database = Database::open(&path).map_err(ToolError::new)?;
     let (status, digest) = std::thread::scope(|threads| {
-        let digest = threads.spawn(|| check_digest(&path));
-        (database.status(), digest.join().expect("hashing does not panic"))
-    });
+        let digest = std::thread::Builder::new().spawn_scoped(threads, || check_digest(&path));
+        let digest = digest.map_err(|it| ToolError::new(format!("cannot start a thread: {it}")))?;
+        Ok((database.status(), digest.join().expect("hashing does not panic")))
+    })?;
     let status = status.map_err(ToolError::new)?;
     if let DigestCheck::Differs { .. } = digest.map_err(ToolError::new)? {
         return Err(ToolError::new(format!(
