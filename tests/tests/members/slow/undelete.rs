@@ -309,6 +309,10 @@ fn without_the_secret_key_of_the_backups_the_default_source_is_the_history() {
     // A repository that cannot be read does not keep the history from being saved either.
     let planned = undo(&["--dry-run", "--backup-key-file", "/missing"]);
     assert!(planned.code == Some(0) && planned.err.contains("/missing"), "{planned:?}");
+    let unmounted = files.path().join("unmounted").display().to_string();
+    std::fs::write(&unmounted, "backup-to: /missing\n").expect("writes");
+    let planned = store.undo(&["ns/shop", "--dry-run", "--member-config", &unmounted]);
+    assert!(planned.code == Some(0) && planned.err.contains("not a directory"), "{planned:?}");
     let done = undo(&[]);
     assert!(done.code == Some(0) && done.err.contains("of the store's history"), "{done:?}");
     assert_eq!(store.exist(WEB), [true, true, false]);

@@ -80,12 +80,12 @@ impl Source {
             if matches.contains_id("from") {
                 return open();
             }
-            match check_secret_key(matches).and_then(|()| open()) {
+            let cause = match check_secret_key(matches).and_then(|()| open()) {
+                Ok(Self::File(_)) => format!("{from} is not a directory"),
                 Ok(source) => return Ok(source),
-                Err(error) => eprintln!(
-                    "Reading the store's history, because the backups cannot be read: {error}"
-                ),
-            }
+                Err(error) => error.to_string(),
+            };
+            eprintln!("Reading the store's history, because the backups cannot be read: {cause}");
         }
         Ok(Self::Store(Kept::save(live, &work_dir(matches))?))
     }
