@@ -404,15 +404,27 @@ mod slow {
     fn an_emptied_member_that_lists_only_itself_is_fenced_by_a_lone_etcd() {
         let mut mixed = Mixed::start("3.7", 3, &[]);
         mixed.migrate(0);
-        (0..2).for_each(|member| mixed.cluster.kill(member));
+        (0..3).for_each(|member| mixed.cluster.kill(member));
+        // With this timeout, the etcd sends no vote request during the test.
+        mixed.cluster.spawn_with(2, &["--election-timeout=50000".to_owned()]);
+        let peer_url = mixed.cluster.peer_url(2);
+        let address = peer_url.trim_start_matches("http://");
+        eventually("the etcd listens", || std::net::TcpStream::connect(address).is_ok());
         let alone = format!("--initial-cluster=m0={}", mixed.cluster.peer_url(0));
+        // The token gives the member another id, as a member that has joined later would get.
+        let token = "--initial-cluster-token=other";
         // A sole founder listens for three heartbeats.
-        let flags = [&alone, "--heartbeat-interval=300", "--election-timeout=1500"];
+        let flags = [&alone, token, "--heartbeat-interval=300", "--election-timeout=1500"];
         for _ in 0..5 {
             std::fs::remove_dir_all(mixed.cluster.data_dir(0)).expect("it is removed");
+            std::fs::write(mixed.cluster.log_path(0), "").expect("it is emptied");
             mixed.cluster.spawn_with(0, &flags.map(str::to_owned));
+            eventually("the start ends", || {
+                let log = mixed.cluster.log(0);
+                log.contains("its data directory was lost") || log.contains("ready to serve")
+            });
+            assert!(!mixed.cluster.log(0).contains("ready to serve"));
             assert!(!mixed.cluster.wait_end(0).success());
-            assert!(mixed.cluster.log_tail(0).contains("its data directory was lost"));
         }
     }
 
