@@ -88,7 +88,8 @@ class Cluster(Machines):
             found = self.run(node, "cat /proc/$(member_pid)/environ").split("\0")
             expect(f"the missing variables on {node}", [it for it in wanted if "=".join(it) not in found], [])
         revision = json.loads(self.run("cp1", "kelson get any -w json"))["header"]["revision"]
-        restore = f"kelson backup restore --backup-key-file /machines/admin/root/backup.key --to-revision {revision}"
+        key = "/machines/admin$(echo ~)/backup.key"
+        restore = f"kelson backup restore --backup-key-file {key} --to-revision {revision}"
         members = ",".join(f"{node}=https://{ADDRESSES[node]}:2380" for node in nodes)
         self.wait("cp1", f"{restore} --initial-cluster {members} --replace --dry-run")
 
