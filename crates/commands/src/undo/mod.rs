@@ -182,9 +182,8 @@ impl Wanted {
         let proceed = || match kept {
             Some((kept, began)) if chapter.is_before_gap && !kept.is_begun(&key, began) => {
                 Err(format!(
-                    "this deletion is in a copy of the history that an earlier run has saved, and \
-                     a later deletion may have been compacted since then. If this is the right \
-                     deletion, run: {command}"
+                    "this deletion comes from a saved copy of the history, and a later deletion may \
+                     have been compacted. If this is the right deletion, run: {command}"
                 ))
             }
             Some((kept, began)) => kept.note_begun(&key, began),

@@ -36,7 +36,7 @@ pub struct Survey {
     pub problems: Vec<String>,
     /// Whether no start lets this member vote again.
     pub is_lost: bool,
-    /// Whether the member was fenced for the loss of its data before this directory served a client.
+    /// True if this directory is fenced as emptied, and has never served a client.
     pub is_unused: bool,
     /// Why it cannot go on alone either.
     pub unfit_to_survive: Option<String>,
